@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci upgrades clients neighbors faults crashes switchovers partitions patroni failovers seeds versions releases harness
+GROUPS := quick ci upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds versions releases harness
 
 help:
 	@echo 'make setup             install what the demo and `make test` need (Debian 12, as root or with sudo)'
@@ -16,6 +16,8 @@ help:
 	@echo 'make test-all          `make test` and every group (hours)'
 	@echo 'make simulate          the simulation with SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make bench             measure a conversion and the pause of a switchover'
+	@echo 'make bench-apply       measure how fast a backlog is applied, and the latency after a switchover'
+	@echo 'make bench-idle        measure what an idle operation costs'
 	@echo 'make bench-group       measure three coordinators with 10, 100 and 1,000 simulated agents (long)'
 	@echo 'make deb, make rpm     packages of agent and coordinator in target/packages'
 	@echo 'make audit             check the dependencies for advisories, licenses and sources'
@@ -113,6 +115,15 @@ bench: setup setup-addresses
 	$(CARGO) build --workspace --bins --tests
 	tests/nextest.sh default --no-capture -E 'binary(=fleets) & test(/^(clients|other_ways|virtual_addresses|shared_poolers|by_hand)::/)'
 
+bench-apply: PROFILE ?= release
+bench-apply: setup-servers setup-compiler
+	$(CARGO) build --profile $(PROFILE) --workspace --bins
+	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- reads cached prewarm
+
+# With debug builds, like that of the release with which it compares.
+bench-idle: setup-newest-release
+	$(CARGO) run --bin bench_apply -- idle
+
 bench-group: setup-servers
 	$(CARGO) build --release -p pgleap -p pgleap-tests --bins
 	$(CARGO) run --release -p pgleap-tests --bin bench_group
@@ -134,4 +145,4 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test doc-examples $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-newest-release setup-releases simulate bench bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-idle bench-group deb rpm audit lint-ansible clean

@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "diagnostic",
         "node",
         "handover",
+        "throughput",
         "traffic",
         "step",
         "agent",

@@ -27,6 +27,7 @@ pub mod server;
 pub mod state;
 pub mod step;
 pub mod switchover;
+pub mod throughput;
 pub mod upgrade;
 pub mod validate;
 pub mod wait;

@@ -191,6 +191,7 @@ fn render(report: &Report, out: &Out) -> Vec<String> {
             "  the old cluster wrote about {wal} of WAL meanwhile; its slots retain most of that"
         ));
     }
+    super::status::render_apply_rates(out, &report.status, &mut lines);
     if let Some(CommandResult { code, seconds }) = &report.command {
         let seconds = format::seconds(*seconds);
         lines.push(match code {

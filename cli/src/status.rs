@@ -175,6 +175,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     if !lag.is_empty() {
         lines.push(format!("  {} {}", label(out, "lag"), lag.join(", ")));
     }
+    render_apply_rates(out, operation, lines);
     if let Some(wal) = &operation.wal {
         let age = format::observed(wal.age_seconds);
         lines.push(format!("  {} {}{age}", label(out, "wal"), format::kept_wal(wal)));
@@ -201,6 +202,15 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     render_problems(out, operation, lines);
     if !operation.next.is_empty() {
         lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, &operation.next)));
+    }
+}
+
+pub(super) fn render_apply_rates(out: &Out, operation: &OperationStatus, lines: &mut Vec<String>) {
+    for (first, rest) in
+        format::apply_rates(&operation.apply_rates).iter().filter_map(|rate| rate.split_first())
+    {
+        lines.push(format!("  {} {first}", label(out, "apply")));
+        lines.extend(rest.iter().map(|line| format!("           {}", out.paint(Tone::Dim, line))));
     }
 }
 

@@ -51,6 +51,10 @@ pub struct Switchover {
     /// no-archive: WAL would not be archived on the target.
     #[arg(long, value_delimiter = ',', value_name = "WHAT")]
     accept: Vec<String>,
+    /// Load the hot pages of the other cluster and gather missing statistics first, for at most this long; 0s skips it
+    /// [default: 5min, or 5s for a rollback]
+    #[arg(long, value_name = "DURATION", value_parser = super::values::prewarm)]
+    prewarm: Option<u32>,
     /// Do not wait for completion
     #[arg(long)]
     no_wait: bool,
@@ -88,6 +92,7 @@ impl Switchover {
             to: to.into(),
             accept: self.accept,
             request_id: request_id(),
+            prewarm_seconds: self.prewarm.unwrap_or(if to == Side::New { 300 } else { 5 }),
         };
         let reply = connection.open().await?.switchover(request).await?.into_inner();
         reply.notes.iter().for_each(|note| out.notice(&format!("note: {note}")));

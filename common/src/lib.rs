@@ -12,6 +12,7 @@ pub mod patroni;
 pub mod quote;
 pub mod service;
 pub mod statements;
+pub mod stream;
 pub mod synchronous;
 pub mod tls;
 pub mod units;

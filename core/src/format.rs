@@ -2,6 +2,7 @@
 
 use pgleap_common::units::bytes;
 use pgleap_proto::fleet::{Blocker, HeldClients, OperationStatus, WalStatus};
+use pgleap_proto::traffic::ApplyRate;
 
 /// The time until a disk is full is shown only below this many seconds (60 days).
 const FORECAST_HORIZON: u64 = 60 * 86_400;
@@ -80,6 +81,45 @@ pub fn blocker_lines(blocker: &Blocker) -> Vec<String> {
     let rest = blocker.items.iter().cloned().chain(labeled.map(|(label, text)| format!("{label}: {text}")));
     let first = crate::codes::with_code(&diagnostic.message, &diagnostic.code);
     std::iter::once(first).chain(rest.map(|line| format!("  {line}"))).collect()
+}
+
+/// Whether replication keeps up, for each database that is or was busy. The first line is followed by hints and problems.
+pub fn apply_rates(rates: &[ApplyRate]) -> Vec<Vec<String>> {
+    let lines = |rate: &ApplyRate| {
+        let (lag, is_limited) =
+            (bytes(rate.lag_bytes), rate.is_lagging || rate.headroom.is_some_and(|times| times <= 2.0));
+        let parts = [
+            Some(format!(
+                "{}: {} rows/s (peak {})",
+                rate.database, rate.rows_per_second, rate.peak_rows_per_second
+            )),
+            rate.headroom.map(|times| format!("can apply {times:.1} times the write rate")),
+            Some(match rate.catch_up_seconds {
+                _ if !rate.is_lagging => "caught up".to_owned(),
+                Some(left) => format!("{lag} behind, catching up in {}", seconds(left)),
+                None => format!("{lag} behind and not catching up"),
+            }),
+            (!rate.bottleneck.is_empty())
+                .then(|| format!("{}bound by {}", if is_limited { "" } else { "was " }, rate.bottleneck)),
+            rate.is_prefetching.then(|| "prefetching".to_owned()),
+            (rate.streams > 1).then(|| format!("{} streams", rate.streams)),
+        ];
+        let hint = (!rate.hint.is_empty()).then(|| format!("hint: {}", rate.hint));
+        std::iter::once(Vec::from_iter(parts.into_iter().flatten()).join(", "))
+            .chain(hint)
+            .chain(rate.problems.clone())
+            .collect()
+    };
+    rates
+        .iter()
+        .filter(|rate| {
+            rate.headroom.is_some()
+                || !rate.bottleneck.is_empty()
+                || rate.streams > 1
+                || !rate.problems.is_empty()
+        })
+        .map(lines)
+        .collect()
 }
 
 #[cfg(test)]

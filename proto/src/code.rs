@@ -92,6 +92,7 @@ codes! {
     CheckPatroni = 1027,
     CheckFailoverSlots = 1028,
     CheckPoolerLogins = 1029,
+    CheckThroughput = 1030,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,

@@ -174,6 +174,24 @@ states! {
     }
 }
 
+states! {
+    /// What limits the rate at which a subscriber applies changes.
+    Bottleneck {
+        /// The apply worker waits for the publisher.
+        Decoding = "decoding",
+        /// Large transactions go through temporary files.
+        Spilling = "spilling",
+        /// It waits for pages to be read.
+        Reads = "reads",
+        /// It waits for pages or WAL to be written.
+        Writes = "writes",
+        /// It waits for other sessions.
+        Locks = "locks",
+        /// It does not wait.
+        Cpu = "cpu",
+    }
+}
+
 impl DatabaseState {
     /// Whether the agents have work to do.
     pub fn is_changing(self) -> bool {

@@ -70,7 +70,8 @@ impl Scenario {
         );
         let lsn = self.leader(writer).until("postgres", &sql).await?;
         let sql = format!(
-            "SELECT 1 FROM pg_replication_origin_status WHERE remote_lsn >= '{lsn}' HAVING count(*) = {count}"
+            "SELECT 1 FROM pg_subscription s JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
+             WHERE subenabled HAVING min(remote_lsn) >= '{lsn}' AND count(DISTINCT subdbid) = {count}"
         );
         self.nodes_mut(writer.other())[1].until("postgres", &sql).await.map(drop)
     }

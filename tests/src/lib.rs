@@ -14,6 +14,8 @@
 //! | `swarm` | runs real coordinators with any number of simulated agents |
 
 pub mod applications;
+pub mod benchmark;
+pub mod busy;
 pub mod by_hand;
 pub mod by_hand_switchover;
 pub mod cleanup;

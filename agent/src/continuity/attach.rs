@@ -169,6 +169,7 @@ struct Database<'a> {
     node: &'a Node,
     name: &'a str,
     slot: &'a DatabaseSlot,
+    has_streams: bool,
     session: Session,
     publisher: Publisher<'a>,
 }
@@ -177,7 +178,15 @@ impl<'a> Database<'a> {
     async fn connect(request: &'a Subscribe, slot: &'a DatabaseSlot) -> Result<Database<'a>> {
         let node = required(&request.node, "node")?;
         let (session, publisher) = (sql::connect(node, &slot.database).await?, Publisher::of(request, slot)?);
-        Ok(Database { node, name: &request.subscription, slot, session, publisher })
+        subscriptions::fold(&session, &request.subscription).await?;
+        Ok(Database {
+            node,
+            name: &request.subscription,
+            has_streams: request.streams.is_some(),
+            slot,
+            session,
+            publisher,
+        })
     }
 
     fn context(&self) -> String {
@@ -247,6 +256,18 @@ impl<'a> Database<'a> {
         let decision = decide(Positions { subscriber, origin, fork, slot, trailing });
         if let Some(gap) = decision.gap {
             self.record_gap(&gap.to_string()).await?;
+        }
+        if self.has_streams {
+            self.publisher.drop_streams().await?;
+            if let Some(fork) = fork {
+                // A stream may have been past the fork, although the slowest one was not.
+                let (name, schema, reason) =
+                    (literal(self.name), ident(schema_of(self.name)), literal(&Gap::Ahead.to_string()));
+                self.execute(&format!(
+                    "WITH ahead AS (UPDATE pg_subscription_rel SET srsublsn = '{fork}' FROM pg_subscription s WHERE s.oid = srsubid AND subname = {name} \
+                     AND srsubstate = 's' AND srsublsn > '{fork}' RETURNING 1) SELECT {schema}.record_gap({reason}) FROM ahead HAVING count(*) > 0"
+)).await?;
+            }
         }
         if decision.origin != origin {
             self.set_origin(decision.origin).await?;

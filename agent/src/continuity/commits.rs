@@ -22,12 +22,13 @@ pub(super) async fn first_missing(
 ) -> Result<Option<Lsn>> {
     let (node, login) = (required(&of.request.node, "node")?, required(&of.request.publisher, "publisher")?);
     // The worker ignores a table until its resynchronization is complete. While a gap is being repaired, a change
-    // of a missing row leaves no commit record.
+    // of a missing row leaves no commit record. After a fold, the tables of slower streams have yet to catch up.
     let own = ident(schema_of(&of.request.subscription));
     let ignored = format!(
         "SELECT ARRAY(SELECT nspname || '.' || relname FROM ({PUBLISHABLE}) AS t \
          WHERE NOT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname::text = $1 \
-           AND srrelid = t.oid AND srsubstate = 'r' AND coalesce(srsublsn <= '{from}', true)) \
+           AND srrelid = t.oid AND srsubstate = 'r' AND coalesce(srsublsn <= '{from}' AND NOT EXISTS ( \
+             SELECT FROM pg_subscription_rel WHERE srsubstate = 's' AND srsubid = (SELECT {own}.subscription())), true)) \
            OR t.oid IN (SELECT relation FROM {own}.tasks() WHERE EXISTS (SELECT FROM {own}.ddl WHERE outcome <> 'done' AND tag = 'GAP')))::text"
     );
     let row = session.query_one(&ignored, &[&of.request.subscription]).await;

@@ -36,6 +36,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use attach::{after_failover, begin, begin_one, is_attached, set_attached};
 
+pub(crate) use publisher::Publisher;
+
 use crate::error::{Result, required};
 use crate::state::records::{self, Record};
 
@@ -54,12 +56,18 @@ impl Record for Attachment {
     const DIRECTORY: &'static str = "subscriptions";
 }
 
+/// The subscriptions of a primary, with their login.
+pub fn request(state_dir: &Path, operation: &str, node: &Node) -> Result<Option<Subscribe>> {
+    Ok(records::load::<Attachment>(state_dir, operation, &node.name)?.map(|record| record.request))
+}
+
 /// Withdraws the permits of a node that is no longer its cluster's primary, or leaves the operation.
 pub fn detach(state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
     if let Some(Attachment { request, .. }) = records::load(state_dir, operation, &node.name)? {
         request.slots.iter().try_for_each(|slot| permit::withdraw(node, &slot.slot))?;
     }
     records::remove::<Attachment>(state_dir, operation, &node.name)?;
+    records::remove::<records::CatchingUp>(state_dir, operation, &node.name)?;
     skips::forget(state_dir, operation, node)
 }
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pgleap_common::statements::{self, trailing_slot};
+use pgleap_common::stream::Stream;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Subscribe};
@@ -19,7 +20,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A usable slot.
 #[derive(Debug, Clone, Copy, Deserialize)]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     pub confirmed: u64,
     pub active: bool,
     /// It was synchronized from a former primary.
@@ -27,14 +28,14 @@ pub(super) struct Slot {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     pub main: Option<Slot>,
     pub trailing: Option<Slot>,
     /// The server has failover slots.
     pub failover: bool,
 }
 
-pub(super) struct Publisher<'a> {
+pub(crate) struct Publisher<'a> {
     subscriber: &'a Node,
     login: &'a Conninfo,
     slot: &'a DatabaseSlot,
@@ -50,8 +51,9 @@ impl<'a> Publisher<'a> {
     pub async fn slots(&self) -> Result<Slots> {
         let slot = |name: &str| {
             format!(
-                "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active, 'synced', \
+                "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active OR EXISTS (SELECT FROM {} AND active), 'synced', \
                  to_jsonb(s) @> '{{\"synced\": true}}') FROM {})",
+                self.streams(),
                 usable(name)
             )
         };
@@ -95,6 +97,64 @@ impl<'a> Publisher<'a> {
             .await
     }
 
+    /// Copies the slot for each stream.
+    pub async fn create_streams(&self, count: u32) -> Result<()> {
+        let (name, needed) = (&self.slot.slot, i64::from(count) + statements::SPARE_SLOTS);
+        self.drop_streams().await?;
+        let sql = format!(
+            "SELECT json_build_array(current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots), \
+             current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_replication), to_jsonb(s) @> '{{\"failover\": true}}') FROM {}",
+            usable(name)
+        );
+        let (slots, senders, failover): (i64, i64, bool) =
+            upstream::query(self.subscriber, self.login, &self.slot.database, &sql).await?;
+        if slots.min(senders) < needed {
+            let message = format!(
+                "the publisher needs {needed} free replication slots and WAL senders, and has {slots} and {senders}"
+            );
+            return Err(StepError::new(Code::TooFewSlots, message));
+        }
+        let mut commands = Vec::new();
+        for copy in Stream::all(count).map(|stream| stream.slot(name)) {
+            commands.push(format!(
+                "SELECT pg_copy_logical_replication_slot({}, {})",
+                literal(name),
+                literal(&copy)
+            ));
+            // Such a slot sends only what the standbys in synchronized_standby_slots have.
+            commands
+                .extend(failover.then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(&copy))));
+        }
+        self.run(&commands).await
+    }
+
+    /// Advances the slot to the slowest stream, unless one of theirs is missing.
+    pub async fn follow_streams(&self, count: u32) -> Result<()> {
+        let sql = format!(
+            "SELECT count(pg_replication_slot_advance(slot_name, lsn)) FROM (SELECT min(confirmed_flush_lsn) AS lsn FROM {} \
+             HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND NOT active AND confirmed_flush_lsn < lsn",
+            self.streams(),
+            usable(&self.slot.slot)
+        );
+        upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
+    }
+
+    /// Drops the slots of streams that have been folded.
+    pub async fn drop_streams(&self) -> Result<()> {
+        let sql = format!(
+            "SELECT count(CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE nullif(pg_drop_replication_slot(slot_name)::text, '') END) FROM {}",
+            self.streams()
+        );
+        self.until_none(&sql).await
+    }
+
+    fn streams(&self) -> String {
+        format!(
+            "pg_replication_slots WHERE slot_name ~ {}",
+            literal(&format!("^{}_s[0-9]+of[0-9]+$", self.slot.slot))
+        )
+    }
+
     pub async fn advance_trailing(&self, to: Lsn) -> Result<()> {
         let sql = advance(&trailing_slot(&self.slot.slot), to);
         upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
@@ -106,8 +166,12 @@ impl<'a> Publisher<'a> {
             "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE slot_name = {}",
             literal(&self.slot.slot)
         );
+        self.until_none(&sql).await
+    }
+
+    async fn until_none(&self, sql: &str) -> Result<()> {
         let wait = Wait::of(RELEASE_TIMEOUT);
-        while upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await? > 0 {
+        while upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, sql).await? > 0 {
             if !wait.again().await {
                 return Err(self.in_use());
             }

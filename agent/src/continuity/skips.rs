@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use pgleap_common::statements::schema_of;
+use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
@@ -18,15 +19,20 @@ use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{self, Session, ident};
 use crate::state::records::{self, Record};
+use crate::validate::sessions::lease_any;
 
 /// An interval counts as a gap after this many failures to read it from servers that respond.
 const MAX_FAILURES: u8 = 10;
 
 /// The origins are flushed, so that a crash cannot set them back.
-const ORIGINS: &str = "SELECT subslotname::text, subenabled, s.oid, wal::text, \
+const ORIGINS: &str = concat!(
+    "SELECT ",
+    unsplit!("subslotname"),
+    ", subenabled, s.oid, wal::text, \
     pg_replication_origin_progress(roname, true)::text AS origin \
     FROM pg_current_wal_flush_lsn() AS wal, pg_subscription s JOIN pg_replication_origin ON roname = 'pg_' || s.oid \
-    WHERE subname::text = $1 AND subslotname IS NOT NULL";
+    WHERE subname::text = $1 AND subslotname IS NOT NULL"
+);
 /// A worker that has received something holds both its slot and its origin.
 const WORKERS: &str = "SELECT subid, pid, extract(epoch FROM backend_start)::bigint \
     FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) WHERE relid IS NULL AND received_lsn IS NOT NULL";
@@ -87,10 +93,11 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
     let attachment = || records::load::<Attachment>(state_dir, operation, &node.name);
     let stored = || records::load::<Checked>(state_dir, operation, &node.name);
     let Some(of) = attachment()? else { return Ok(Vec::new()) };
-    let (session, context) = (sql::connect_any(node).await?, || "could not read the replication origins");
+    let (session, context) = (lease_any(node).await?, || "could not read the replication origins");
     // In this order: a worker that still runs has reached the origin, and `forget` precedes a moved origin.
-    let origins = session.query(ORIGINS, &[&of.request.subscription]).await.with_context(context)?;
-    let workers = session.query(WORKERS, &[]).await.with_context(context)?;
+    let origins = session.fetch(ORIGINS, &[&of.request.subscription]).await.with_context(context)?;
+    let workers = session.fetch(WORKERS, &[]).await.with_context(context)?;
+    session.release();
     let before = stored()?;
     let mut by_slot = before.clone().filter(|it| it.of == of).map(|it| it.by_slot).unwrap_or_default();
     let (mut outcome, mut pids) = (Ok(()), Vec::new());

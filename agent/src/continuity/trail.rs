@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
 use tokio::time::Instant;
 
@@ -16,14 +17,24 @@ use crate::pg::sql;
 
 /// Interval between two checks for skipped transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between two rounds, and so the least time by which the slots trail. Each round connects to every
-/// database of the publisher.
+/// Interval between two rounds, and so the least time by which the slots trail.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a standby that lags or is down holds the slots back. They retain WAL on the publisher meanwhile.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(300);
 
-const ORIGINS: &str = "SELECT subslotname::text, remote_lsn::text AS lsn FROM pg_subscription s \
-    JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE subname::text = $1 AND subenabled";
+/// Each advance is a login to the publisher. So a round advances this many slots, and others only by a WAL segment or more.
+const SLOTS_PER_ROUND: usize = 3;
+const MIN_ADVANCE_BYTES: u64 = 16 << 20;
+
+/// That of the slowest stream.
+const ORIGINS: &str = concat!(
+    "SELECT ",
+    unsplit!("subslotname"),
+    ", min(remote_lsn)::text AS lsn FROM pg_subscription s \
+    JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE subenabled AND ",
+    unsplit!("subname"),
+    " = $1 GROUP BY 1"
+);
 /// A standby that is disconnected is known by its slot.
 const WAL: &str = "SELECT pg_current_wal_insert_lsn()::text AS written, least(pg_current_wal_flush_lsn(), \
     (SELECT min(flush_lsn) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL), \
@@ -44,6 +55,8 @@ pub(super) struct Trail {
     last_check: Option<Instant>,
     last_round: Option<Instant>,
     candidate: Option<Candidate>,
+    /// When each slot was last advanced, and to which position.
+    advanced: HashMap<String, (Instant, Lsn)>,
 }
 
 impl Trail {
@@ -78,8 +91,17 @@ impl Trail {
             written,
         });
         let mut outcome = Ok(());
-        for slot in request.slots.iter().take_while(|_| !pause_window::is_active(node)) {
-            if let Some(origin) = safe.as_ref().and_then(|safe| safe.origins.get(&slot.slot)) {
+        let mut slots =
+            Vec::from_iter(request.slots.iter().map(|slot| (self.advanced.get(&slot.slot).copied(), slot)));
+        slots.sort_by_key(|(last, _)| *last);
+        for (rank, (last, slot)) in
+            slots.into_iter().enumerate().take_while(|_| !pause_window::is_active(node))
+        {
+            if let Some(origin) = safe.as_ref().and_then(|safe| safe.origins.get(&slot.slot))
+                && (rank < SLOTS_PER_ROUND
+                    || last.is_none_or(|(_, lsn)| origin.0.abs_diff(lsn.0) >= MIN_ADVANCE_BYTES))
+            {
+                self.advanced.insert(slot.slot.clone(), (Instant::now(), *origin));
                 outcome = outcome.and(Publisher::of(request, slot)?.advance_trailing(*origin).await);
             }
         }

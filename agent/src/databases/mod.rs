@@ -8,7 +8,7 @@ mod subscriber;
 
 use std::time::Duration;
 
-use pgleap_common::statements::trailing_slot;
+use pgleap_common::statements::with_copies;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{DatabaseAction as Action, DatabaseRequest, ListedDatabase};
 use pgleap_proto::node::Node;
@@ -220,8 +220,10 @@ impl<'a> Database<'a> {
         if self.node().patroni.is_none() {
             return Ok(());
         }
-        let slots = [self.own.slot.clone(), trailing_slot(&self.own.slot)];
-        let slots = slots.map(|slot| SparedSlot { slot, database: self.name().to_owned() }).into();
+        let streams = continuity::request(&self.cx.config.state_dir, &self.cx.operation, self.node())?
+            .and_then(|request| request.streams);
+        let slots = with_copies(&self.own.slot, streams).into_iter();
+        let slots = slots.map(|slot| SparedSlot { slot, database: self.name().to_owned() }).collect();
         let step = ProtectFromPatroniStep(ProtectFromPatroni {
             node: Some(self.node().clone()),
             slots,

@@ -1,6 +1,7 @@
 //! The subscriber's part. Its copy has the subscription, or else a temporary name, so no other database is mistaken for it.
 
 use pgleap_common::statements;
+use pgleap_common::unsplit;
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::SchemaRequest;
 
@@ -23,9 +24,13 @@ fn temporary_name<'a>(database: &'a Database<'_>) -> &'a str {
 
 /// The present name of the copy. The subscription of a restored dump has no position.
 pub(super) async fn find(database: &Database<'_>, server: &Session) -> Result<Option<String>> {
-    let sql = "SELECT datname::text FROM pg_database d LEFT JOIN pg_subscription s ON subdbid = d.oid AND subname::text = $1 \
+    let sql = concat!(
+        "SELECT datname::text FROM pg_database d LEFT JOIN pg_subscription s ON subdbid = d.oid AND subname::text = $1 \
                LEFT JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
-               WHERE subslotname::text = $2 AND remote_lsn > '0/0' OR datname::text = $3 OR d.oid = $4 AND datname::text = $5";
+               WHERE ",
+        unsplit!("subslotname"),
+        " = $2 AND remote_lsn > '0/0' OR datname::text = $3 OR d.oid = $4 AND datname::text = $5"
+    );
     let Database { view, upstream, request, .. } = database;
     let clone = request.is_clone.then_some(request.oid);
     let row = server
@@ -154,6 +159,7 @@ async fn disable(database: &Database<'_>, server: &Session) -> Result<Option<Str
     let held = fence::hold(database.node()).await;
     server.execute(sql, &[&name, &database.view.subscription()]).await.with_context(|| database.context())?;
     drop(held);
+    subscriptions::fold(&sql::connect(database.node(), &name).await?, database.view.subscription()).await?;
     database.disconnect(server, &name, &["%"]).await.map(|()| Some(name))
 }
 

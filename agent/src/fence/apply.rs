@@ -11,7 +11,7 @@ use crate::wait::Wait;
 /// A postmaster that does not react within this time is stuck.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-const LOADED: &str = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint";
+pub(super) const LOADED: &str = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint";
 const RELOAD: &str = "SELECT pg_reload_conf()";
 const HBA_ERRORS: &str = "SELECT 'line ' || line_number || ': ' || error FROM pg_hba_file_rules \
     WHERE error IS NOT NULL AND type IS NULL ORDER BY line_number";

@@ -25,6 +25,7 @@ mod rewritten;
 pub(crate) mod schedulers;
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join3, try_join4};
@@ -140,13 +141,25 @@ pub async fn state(node: &Node) -> Result<State> {
 
 /// As [`state`], for the running server of a session.
 pub async fn state_by(session: &Session) -> Result<State> {
-    let file = hba_file_of(session).await?;
+    // One statement, because several tasks poll this.
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * FROM ({}) AS s) AS server",
+            read_only::SETTINGS,
+            apply::LOADED,
+            schedulers::SCHEDULER_SETTINGS
+        )
+    });
+    let context = || "could not read the state of the fence";
+    let rows = session.fetch(&SQL, &[]).await.with_context(context)?;
+    let server = rows.first().ok_or_else(|| StepError::unspecified(context()))?;
+    let file = HbaFile::at(server.get("file"))?;
     let content = file.content()?;
     // The file's time of change comes from a clock that ticks every few milliseconds. So the result is wrong
     // if the server loaded its configuration that shortly before the file was put there. The code that puts
     // the file there is not affected: it reloads the configuration itself and waits for that.
-    let loaded = i128::from(apply::load_time_us(session).await?) * 1000 + 999 >= file.put_at_ns()?;
-    let (scheduler, databases) = try_join(schedulers::running(session), read_only::read(session)).await?;
+    let loaded = i128::from(server.get::<_, i64>("loaded")) * 1000 + 999 >= file.put_at_ns()?;
+    let (scheduler, databases) = (schedulers::of_row(server), read_only::of_rows(&rows));
     Ok(State { content, loaded: Some(loaded), scheduler, databases: Some(databases) })
 }
 

@@ -29,7 +29,7 @@ const LOCK_TIMEOUT: &str = "2s";
 
 /// Settings of every database that accepts connections. A database that was only partly dropped has a
 /// connection limit of -2 and accepts none.
-const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_is_in_recovery(), \
+pub(super) const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_is_in_recovery(), \
       ARRAY(SELECT pg_get_userbyid(r.setrole)::text FROM pg_db_role_setting r, unnest(r.setconfig) AS entry \
         WHERE r.setdatabase = d.oid AND r.setrole <> 0 AND starts_with(entry, 'pgleap.closed=')) \
     FROM pg_database d \
@@ -129,10 +129,9 @@ pub(super) async fn ready(session: &Session) -> Result<()> {
     session.ready(SETTINGS).await.map(drop).with_context(|| "could not prepare to read the database settings")
 }
 
-/// Reads the settings of all databases.
-pub(super) async fn read(session: &Session) -> Result<Databases> {
-    let rows = session.fetch(SETTINGS, &[]).await.with_context(|| "could not read the database settings")?;
-    Ok(Databases(rows.iter().map(database).collect()))
+/// From the rows of [`SETTINGS`].
+pub(super) fn of_rows(rows: &[Row]) -> Databases {
+    Databases(rows.iter().map(database).collect())
 }
 
 fn database(row: &Row) -> Database {

@@ -85,9 +85,9 @@ fn active_scheduler(libraries: &str, launch: Option<&str>, dbname: Option<&str>)
 
 /// Reads `pg_settings`, because `current_setting` also returns values that are merely set in a file and that
 /// no library knows.
-const SCHEDULER_SETTINGS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE l.list END, \
-    CASE WHEN l.list LIKE '%pg_cron%' THEN (SELECT setting FROM pg_settings WHERE name = 'cron.launch_active_jobs') END, \
-    CASE WHEN l.list LIKE '%pg_partman_bgw%' THEN (SELECT setting FROM pg_settings WHERE name = 'pg_partman_bgw.dbname') END \
+pub(super) const SCHEDULER_SETTINGS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE l.list END AS libraries, \
+    CASE WHEN l.list LIKE '%pg_cron%' THEN (SELECT setting FROM pg_settings WHERE name = 'cron.launch_active_jobs') END AS launch, \
+    CASE WHEN l.list LIKE '%pg_partman_bgw%' THEN (SELECT setting FROM pg_settings WHERE name = 'pg_partman_bgw.dbname') END AS dbname \
     FROM (SELECT current_setting('shared_preload_libraries')) AS l(list)";
 
 /// Prepares the statement of [`running`].
@@ -105,9 +105,12 @@ pub(crate) async fn running(session: &Session) -> Result<Option<Scheduler>> {
         .fetch_one(SCHEDULER_SETTINGS, &[])
         .await
         .with_context(|| "could not check whether a scheduler launches jobs")?;
-    let (libraries, launch, dbname): (&str, Option<&str>, Option<&str>) =
-        (row.get(0), row.get(1), row.get(2));
-    Ok(active_scheduler(libraries, launch, dbname))
+    Ok(of_row(&row))
+}
+
+/// From the columns of [`SCHEDULER_SETTINGS`].
+pub(super) fn of_row(row: &tokio_postgres::Row) -> Option<Scheduler> {
+    active_scheduler(row.get("libraries"), row.get("launch"), row.get("dbname"))
 }
 
 /// Refuses a server in which a scheduler launches jobs.

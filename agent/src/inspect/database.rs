@@ -92,6 +92,7 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<Vec<F
     facts.refused_columns = names(&session, REFUSED_COLUMNS).await?;
     facts.replica_triggers = names(&session, REPLICA_TRIGGERS).await?;
     facts.foreign_attribute_options = names(&session, ATTRIBUTE_OPTIONS).await?;
+    facts.slow_tables = names(&session, super::writes::SLOW_TABLES).await?;
     facts.event_triggers = names(&session, EVENT_TRIGGERS).await?;
     facts.collations = collations(&session).await?;
     facts.publications = names(&session, PUBLICATIONS).await?;

@@ -27,7 +27,7 @@ pub async fn lag(request: &LagRequest) -> Result<LagReply> {
         running: true,
         in_recovery: row.get("in_recovery"),
         lsn: sql::lsn(&row, "lsn")?.0,
-        slots: slots(&session).await?,
+        slots: crate::pg::slots::by_database(&slots(&session).await?),
         origins: origins(&session, node).await?,
     })
 }

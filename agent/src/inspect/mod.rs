@@ -13,6 +13,7 @@ mod reach;
 mod refusals;
 mod server;
 pub mod statements;
+mod writes;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -180,7 +181,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
                     Err(error) => facts.fence_refused = error.to_string(),
                 }
             }
-            match server::facts(node, &session, !query.without_contents).await {
+            match server::facts(node, &session, query).await {
                 Ok(server) => facts.server = Some(server),
                 Err(error) => {
                     facts.connect_error = error.to_string();

@@ -2,14 +2,15 @@
 
 use futures::StreamExt;
 use pgleap_proto::agent::{
-    DatabaseFacts, PatroniSession, PreparedFacts, ServerFacts, SessionFacts, SlotFacts, StandbyFacts,
-    TablespaceFacts, TransactionFacts,
+    DatabaseFacts, NodeQuery, PatroniSession, PreparedFacts, ServerFacts, SessionFacts, SlotFacts,
+    StandbyFacts, TablespaceFacts, TransactionFacts,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::ForeignServer;
 use tokio_postgres::Row;
 
 use super::database;
+use super::writes::Counters;
 use crate::error::redact::without_secrets;
 use crate::error::values::statement;
 use crate::error::{Result, WithContext};
@@ -23,9 +24,14 @@ const PARALLEL_DATABASES: usize = 4;
 /// printed.
 const SECRET_SETTINGS: [&str; 2] = ["primary_conninfo", "ssl_passphrase_command"];
 
-/// `contents`: inspect the databases, too. Those of a standby would only repeat its primary's.
-pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Result<ServerFacts> {
+/// The databases of a standby are not inspected, because they would only repeat its primary's.
+pub(super) async fn facts(node: &Node, session: &Session, request: &NodeQuery) -> Result<ServerFacts> {
     let mut facts = basics(session).await?;
+    let counters = if request.measure_writes && !facts.in_recovery {
+        Some(Counters::read(session).await?)
+    } else {
+        None
+    };
     facts.settings =
         query(session, "SELECT name, setting FROM pg_catalog.pg_settings WHERE setting IS NOT NULL")
             .await?
@@ -57,7 +63,7 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
     }
     facts.databases = database::list(session).await?;
     let mut neighbors = neighbors::of_server(session).await?;
-    if contents && !facts.in_recovery {
+    if !request.without_contents && !facts.in_recovery {
         let inspections = facts.databases.into_iter().map(|item| with_contents(node, item));
         let servers: Vec<_>;
         (facts.databases, servers) =
@@ -65,6 +71,9 @@ pub(super) async fn facts(node: &Node, session: &Session, contents: bool) -> Res
         neighbors.foreign_servers = servers.concat();
     }
     facts.neighbors = Some(neighbors);
+    if let Some(counters) = counters {
+        facts.write_rate = Some(counters.rate(session).await?);
+    }
     facts.size_bytes = facts.databases.iter().map(|d| d.size_bytes).sum();
     Ok(facts)
 }

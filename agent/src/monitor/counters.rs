@@ -11,6 +11,7 @@ use super::nodes::MonitoredNode;
 use crate::error::{Result, required};
 use crate::fence::pause_window;
 use crate::globals::{self, Link};
+use crate::pg::shared;
 use crate::pg::{counters, sql};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ async fn advance(
         (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let home = globals::home(cluster.databases.iter().map(|one| one.database.as_str()));
     let Some(home) = home.filter(|_| !pause_window::is_active(node)) else { return Ok(None) };
-    let session = monitored.session(node, home).await?;
+    let session = shared::session(node, home).await?;
     if !globals::subscribes(&session, cluster, monitored.side).await? {
         return Ok(None);
     }

@@ -19,10 +19,11 @@ use crate::fence::pause_window;
 use crate::globals;
 use crate::pg::ddl::{self, Installed};
 use crate::pg::hazards;
+use crate::pg::shared;
 use crate::pg::sql::{self, Session};
 use crate::wait::Wait;
 
-/// Interval between two rounds. Each round connects to every database.
+/// Interval between two rounds.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The application's DDL waits behind the migration's lock.
@@ -32,7 +33,14 @@ const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_comm
 const OLDER_TRANSACTIONS: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
     AS open(id, database) WHERE database = current_database() AND age(id) > age($1::text::xid)";
 
+/// Changes with the catalogs that a publisher's round reads. NULL on the subscriber, whose rounds always run.
+const CATALOG_CHANGES: &str = "SELECT sum(pg_stat_get_tuples_inserted(id) + pg_stat_get_tuples_updated(id) + pg_stat_get_tuples_deleted(id))::bigint \
+    FROM unnest('{pg_class, pg_index, pg_shdepend, pg_trigger, pg_subscription}'::regclass[]) AS id \
+    WHERE current_setting('track_counts')::boolean AND NOT EXISTS (SELECT FROM pg_subscription WHERE subenabled AND subname ~ '^pgleap_')";
+
 struct Upkeep {
+    /// For each database, [`CATALOG_CHANGES`] before its last complete round.
+    maintained: HashMap<String, i64>,
     node: Node,
     cluster: Cluster,
     side: Side,
@@ -57,9 +65,12 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
         tls,
         monitored,
         searched: HashMap::new(),
+        maintained: HashMap::new(),
         listed: HashMap::new(),
     };
-    loop {
+    // The statistics are delayed and can be reset, so the databases also take turns.
+    for turn in databases.iter().cycle() {
+        upkeep.maintained.remove(turn);
         for database in &databases {
             if let Err(error) = upkeep.run(database).await {
                 tracing::warn!(database, reason = %error, "could not maintain DDL replication; will retry");
@@ -75,6 +86,13 @@ impl Upkeep {
         if pause_window::is_active(&self.node) {
             return Ok(());
         }
+        let changes = shared::session(&self.node, database).await?.fetch_one(CATALOG_CHANGES, &[]).await;
+        let changes: Option<i64> =
+            changes.with_context(|| "could not read the statistics of the catalogs")?.get(0);
+        if changes.is_some() && self.maintained.get(database) == changes.as_ref() {
+            return Ok(());
+        }
+        self.maintained.remove(database);
         let (session, schema) = (sql::connect(&self.node, database).await?, &self.cluster.tag);
         if sql::in_recovery(&session).await? {
             return Ok(());
@@ -84,7 +102,12 @@ impl Upkeep {
         match ddl::installed(&session, schema).await? {
             Installed::Nothing => return Ok(()),
             Installed::Current => {
-                ddl::maintain(&session, schema, is_publisher).await?;
+                let locked = ddl::maintain(&session, schema, is_publisher).await?;
+                self.maintained.extend(
+                    changes
+                        .filter(|_| is_publisher && locked.is_none())
+                        .map(|changes| (database.to_owned(), changes)),
+                );
                 return if is_publisher { Ok(()) } else { self.search(&session, database).await };
             }
             Installed::Previous => {}

@@ -13,6 +13,7 @@ use crate::config::AgentConfig;
 use crate::error::{Result, required};
 use crate::fence::pause_window;
 use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
+use crate::pg::shared;
 use crate::pg::sql;
 
 /// Time between two pulls.
@@ -81,7 +82,7 @@ pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tl
 impl Watch {
     async fn subscribes(&self, home: &str) -> Result<bool> {
         let record = &self.node.record;
-        let session = self.node.session(required(&record.node, "node")?, home).await?;
+        let session = shared::session(required(&record.node, "node")?, home).await?;
         globals::subscribes(&session, required(&record.cluster, "cluster")?, self.node.side).await
     }
 
@@ -89,7 +90,7 @@ impl Watch {
     async fn pull(&mut self, home: &str) -> Result<Duration> {
         let (record, side, last) = (&self.node.record, self.node.side, self.last.take());
         let (primary, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
-        let session = self.node.session(primary, home).await?;
+        let session = shared::session(primary, home).await?;
         let subscribes = globals::subscribes(&session, cluster, side).await?;
         match Mode::of(&session, &cluster.tag).await? {
             Mode::Agents if subscribes => {}

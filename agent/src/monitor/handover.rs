@@ -11,6 +11,7 @@ use crate::error::redact::redacted;
 use crate::error::{Result, StepError, required};
 use crate::fence::pause_window;
 use crate::globals;
+use crate::pg::shared;
 use crate::switchover::handover::{self, Background};
 
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ async fn recover_once(monitored: &MonitoredNode) -> Result<()> {
     let node = required(&monitored.record.node, "node")?;
     let Some(home) = home(monitored).filter(|_| !pause_window::is_active(node)) else { return Ok(()) };
     // The sampler reports a server that is down.
-    let Ok(session) = monitored.session(node, home).await else { return Ok(()) };
+    let Ok(session) = shared::session(node, home).await else { return Ok(()) };
     handover::recover(node, &session).await
 }
 
@@ -97,7 +98,7 @@ async fn as_subscriber(monitored: &MonitoredNode, tls: &TlsIdentity) -> Result<O
     let (node, cluster) =
         (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let Some(home) = home(monitored).filter(|_| !pause_window::is_active(node)) else { return Ok(None) };
-    if !globals::subscribes(&*monitored.session(node, home).await?, cluster, monitored.side).await? {
+    if !globals::subscribes(&*shared::session(node, home).await?, cluster, monitored.side).await? {
         return Ok(None);
     }
     Background::connect(cluster, monitored.record.side(), tls).await.map(Some)

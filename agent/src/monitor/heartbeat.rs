@@ -4,7 +4,7 @@
 //! [`crate::switchover::may_write`], and every task that fences the primary takes the same lock.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::in_flight::InFlight;
 use crate::error::{Result, StepError, WithContext};
 use crate::globals::{self, legacy};
+use crate::pg::shared;
 use crate::pg::sql::{self, Session};
 
 /// The longest time for which one heartbeat may delay a fence.
@@ -50,11 +51,6 @@ pub struct HeartbeatWriter {
 }
 
 impl HeartbeatWriter {
-    /// The sessions by database, for as long as the heartbeat keeps them.
-    pub(super) fn sessions(&self) -> HashMap<String, Weak<Session>> {
-        self.sessions.iter().map(|(database, session)| (database.clone(), Arc::downgrade(session))).collect()
-    }
-
     /// Writes one heartbeat in every database concurrently, if the primary accepts writes. After an error
     /// nothing was written.
     pub(super) async fn beat_if_writing(
@@ -125,14 +121,22 @@ impl HeartbeatWriter {
         }
         for (database, session) in self.connecting.finished(wait).await {
             match session {
-                Ok(session) => drop(self.sessions.insert(database, Arc::new(session))),
+                Ok(session) => shared::lend(
+                    node,
+                    &database.clone(),
+                    self.sessions.entry(database).or_insert(Arc::new(session)),
+                ),
                 Err(error) => tracing::debug!(reason = %error, "could not open a heartbeat session"),
             }
         }
     }
 
     async fn write(&mut self, node: &Node, tag: &str, side: Side, databases: &[String]) -> Vec<Result<()>> {
-        let update = statements::beat(tag, side.name());
+        // Every flush wakes all WAL senders, so one follows for all databases.
+        let update = format!(
+            "{} AND set_config('synchronous_commit', 'off', true) IS NOT NULL",
+            statements::beat(tag, side.name())
+        );
         let (sessions, update) = (&self.sessions, update.as_str());
         let beats = databases.iter().map(|database| async move {
             let context =
@@ -140,12 +144,23 @@ impl HeartbeatWriter {
             let Some(session) = sessions.get(database) else {
                 return Err(StepError::unspecified(format!("{}: no connection", context())));
             };
-            tokio::time::timeout(2 * STATEMENT_TIMEOUT, session.batch_execute(update))
+            tokio::time::timeout(2 * STATEMENT_TIMEOUT, session.fetch(update, &[]))
                 .await
                 .with_context(context)?
                 .with_context(context)
+                .map(drop)
         });
         let done = join_all(beats).await;
+        if let Some(session) = databases
+            .iter()
+            .zip(&done)
+            .find(|(_, result)| result.is_ok())
+            .and_then(|(database, _)| sessions.get(database))
+        {
+            // Otherwise the WAL writer flushes a moment later.
+            let flush = session.fetch("SELECT pg_logical_emit_message(true, 'pgleap', 'heartbeat')", &[]);
+            let _ = tokio::time::timeout(STATEMENT_TIMEOUT, flush).await;
+        }
         for (database, result) in databases.iter().zip(&done) {
             if result.is_err() {
                 // The session may still be waiting for a response that never arrives.

@@ -14,7 +14,8 @@ use super::nodes::MonitoredNode;
 use super::resync::is_task;
 use crate::error::redact::redacted;
 use crate::error::{Result, WithContext, required};
-use crate::globals::user_mappings;
+use crate::globals::{self, user_mappings};
+use crate::pg::shared;
 use crate::pg::sql::{self, Session, ident};
 use crate::switchover::left_ddl::IS_LEFT;
 use crate::upgrade::altered_settings;
@@ -58,8 +59,12 @@ pub(super) async fn read(monitored: &MonitoredNode) -> Result<Vec<LeftDdl>> {
     let schema = &cluster.tag;
     let subscription = if monitored.side == Side::Old { &cluster.reverse_tag } else { schema };
     let mut left = Vec::new();
-    for database in cluster.databases.iter().map(|database| &database.database) {
-        let session = monitored.session(node, database).await?;
+    let databases = || cluster.databases.iter().map(|database| &database.database);
+    let home = globals::home(databases().map(String::as_str)).unwrap_or("postgres");
+    let subscribes =
+        globals::subscribes(&*shared::session(node, home).await?, cluster, monitored.side).await?;
+    for database in databases().filter(|_| subscribes) {
+        let session = shared::session(node, database).await?;
         let context = || format!("could not list DDL that was not replayed in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));
         let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \

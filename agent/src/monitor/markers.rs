@@ -116,13 +116,14 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
         "SELECT side, (extract(epoch FROM at) * 1000000)::bigint, to_regclass($1) IS NOT NULL FROM {schema}.marker \
          WHERE isfinite(at)"
     );
-    let rows = session.query(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
+    let rows = session.fetch(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
     let mut incomplete: Option<String> = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
             "SELECT coalesce('table ' || (settings ->> 'table'), 'a gap') FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
-        incomplete = session.query_opt(&statement, &[]).await.with_context(context)?.map(|row| row.get(0));
+        incomplete =
+            session.fetch(&statement, &[]).await.with_context(context)?.first().map(|row| row.get(0));
     }
     let times = rows.iter().filter_map(|row| {
         let side = [Side::Old, Side::New].into_iter().find(|side| side.name() == row.get::<_, &str>(0))?;

@@ -38,6 +38,7 @@ pub mod resync;
 mod sampler;
 mod schema_copies;
 pub(crate) mod stale_slots;
+mod throughput;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -48,7 +49,9 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
-use pgleap_proto::traffic::{Fork, ObserveReply, ObserveRequest, RouteReadsReply, RouteReadsRequest};
+use pgleap_proto::traffic::{
+    ApplyRate, Fork, NodeRequest, ObserveReply, ObserveRequest, RouteReadsReply, RouteReadsRequest,
+};
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -124,6 +127,10 @@ impl Monitor {
         let cluster =
             self.monitors.node(operation, node).and_then(|monitored| monitored.record.cluster.clone());
         cluster.is_some_and(|cluster| cluster.databases.iter().any(|one| one.forward_slot == slot))
+    }
+
+    pub(crate) fn apply_rates(&self, request: NodeRequest) -> Vec<ApplyRate> {
+        self.monitors.throughput.rates(&(request.operation, request.node))
     }
 
     pub(crate) async fn observe(&self, request: ObserveRequest) -> Result<ObserveReply> {

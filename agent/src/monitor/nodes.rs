@@ -61,8 +61,6 @@ pub struct MonitoredNode {
     hazards: Mutex<Vec<LeftDdl>>,
     /// Why missing idle slots are not recreated. Empty: no reason is known.
     pub(super) idle_slot_failure: Mutex<String>,
-    /// Those of the heartbeat, by database.
-    sessions: Mutex<HashMap<String, Weak<sql::Session>>>,
 }
 
 impl MonitoredNode {
@@ -74,20 +72,6 @@ impl MonitoredNode {
     /// The newest sample of the node.
     pub fn sample(&self) -> Option<Sample> {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// A session for short queries. It reuses the heartbeat's session with this database, if there is one.
-    pub(super) async fn session(&self, node: &Node, database: &str) -> Result<Arc<sql::Session>> {
-        let monitored = self
-            .sessions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(database)
-            .and_then(Weak::upgrade);
-        match monitored.filter(|session| !session.is_closed()) {
-            Some(session) => Ok(session),
-            None => sql::connect(node, database).await.map(Arc::new),
-        }
     }
 
     /// Records local writes on the subscriber.
@@ -202,6 +186,7 @@ type Key = (String, String);
 /// All nodes that the agent watches now.
 #[derive(Debug)]
 pub struct NodeMonitors {
+    pub(super) throughput: super::throughput::Tasks,
     config: Arc<AgentConfig>,
     tls: TlsIdentity,
     nodes: Mutex<BTreeMap<Key, (Arc<MonitoredNode>, DropGuard)>>,
@@ -213,7 +198,13 @@ pub struct NodeMonitors {
 impl NodeMonitors {
     /// Starts empty; [`NodeMonitors::run`] finds the nodes.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> Arc<NodeMonitors> {
-        Arc::new(NodeMonitors { config, tls, nodes: Mutex::default(), primaries: Mutex::default() })
+        Arc::new(NodeMonitors {
+            throughput: Default::default(),
+            config,
+            tls,
+            nodes: Mutex::default(),
+            primaries: Mutex::default(),
+        })
     }
 
     /// The nodes that the agent watches now.
@@ -268,6 +259,7 @@ impl NodeMonitors {
             tracing::error!(reason = problem, "could not load the record of a monitored node");
         }
         *unreadable = problem;
+        self.throughput.update(&self.config.state_dir, &self.tls, wanted.iter());
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         // The outdated ones end after their successors have started, which share what they know of the primaries.
         let (current, outdated) =
@@ -292,7 +284,6 @@ impl NodeMonitors {
                     globals: Mutex::default(),
                     hazards: Mutex::default(),
                     idle_slot_failure: Mutex::default(),
-                    sessions: Mutex::default(),
                 });
                 let token = ended.child_token();
                 self.begin(&operation, &monitored, &token);
@@ -366,6 +357,10 @@ async fn watch(monitored: Arc<MonitoredNode>, primaries: Arc<Primaries>) {
                         Err(_) => sampler = Sampler::new(monitored.record.clone(), monitored.side),
                     }
                 }
+                // The write owner's primary has no lag to follow.
+                if sampler.is_write_owner {
+                    ticks.reset_after(2 * SAMPLE_INTERVAL);
+                }
                 *monitored.sample.lock().unwrap_or_else(PoisonError::into_inner) = Some(sample);
             }
             // A session may still be waiting for a response that never arrives.
@@ -409,7 +404,6 @@ async fn maintain_primary(monitored: Arc<MonitoredNode>) {
         let mut problem = String::new();
         let mut pause = STATE_POLL_INTERVAL;
         let found = heart.beat_if_writing(&node, &cluster.tag, monitored.side, &databases).await;
-        *monitored.sessions.lock().unwrap_or_else(PoisonError::into_inner) = heart.sessions();
         let wrote = std::mem::replace(&mut writing, matches!(found, Ok(PrimaryState::Writing)));
         match found {
             Ok(PrimaryState::Writing) => {

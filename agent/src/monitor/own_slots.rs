@@ -22,7 +22,9 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
     };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if pause_window::is_active(&node) {
+        if pause_window::is_active(&node)
+            || monitored.sample().is_some_and(|sample| sample.fenced == Some(false) && !sample.read_only)
+        {
             continue;
         }
         if !monitored.last_local_rows().is_empty() {

@@ -74,7 +74,8 @@ const SERVER: &str = "SELECT pg_is_in_recovery() AS in_recovery, \
 /// Also works on physical replicas: they replay the catalogs and the progress of the origins
 /// (`xact_redo_commit` advances the origin).
 const SUBSCRIPTIONS: &str = "SELECT d.datname::text AS database, s.subname::text AS name, s.subenabled AS enabled, \
-    o.remote_lsn::text AS remote, EXISTS (SELECT 1 FROM pg_stat_subscription w WHERE w.subid = s.oid AND w.pid IS NOT NULL \
+    least(o.remote_lsn, (SELECT min(remote_lsn) FROM pg_subscription stream JOIN pg_replication_origin_status ON external_id = 'pg_' || stream.oid \
+      WHERE s.subslotname LIKE '%of_' AND subdbid = d.oid AND subowner = s.subowner AND subenabled))::text AS remote, s.oid IN (SELECT subid FROM pg_stat_subscription w WHERE w.pid IS NOT NULL \
       AND w.received_lsn > '0/0') AS receiving \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
@@ -100,12 +101,21 @@ pub struct Sampler {
     markers: Markers,
     /// A database that has the subscription, but is not in the record.
     pending: Option<String>,
+    /// Whether the latest sample found the node to be the primary that accepts writes.
+    pub is_write_owner: bool,
 }
 
 impl Sampler {
     /// Starts without open sessions.
     pub fn new(record: KeepTraffic, side: Side) -> Sampler {
-        Sampler { record, side, session: None, markers: Markers::default(), pending: None }
+        Sampler {
+            record,
+            side,
+            session: None,
+            markers: Markers::default(),
+            pending: None,
+            is_write_owner: false,
+        }
     }
 
     fn node(&self) -> Node {
@@ -115,15 +125,24 @@ impl Sampler {
     /// Takes a sample. A server or database that does not respond is part of the result.
     pub async fn sample(&mut self, primaries: &Primaries) -> Sample {
         let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
-        self.markers.refresh(&node, &cluster).await;
+        let is_own = |side: Side| side == self.side;
+        let has_markers =
+            !self.is_write_owner || !primaries.writer(now_us()).is_ok_and(|writer| is_own(writer.side));
+        if has_markers {
+            self.markers.refresh(&node, &cluster).await;
+        } else {
+            self.markers = Markers::default();
+        }
         let mut sample = self.without_lag("").await;
         let writer = primaries.writer(now_us());
         sample.writer = writer.as_ref().ok().map(|writer| writer.side);
+        self.is_write_owner = sample.writer == Some(self.side)
+            && sample.server.as_ref().is_ok_and(|server| !server.in_recovery);
         let Ok(server) = &sample.server else { return sample };
         let pending = self.pending.as_ref().filter(|_| sample.writer != Some(self.side));
         let mut problem = pending.map(|name| format!("database \"{name}\" is being copied or is suspended"));
         let mut databases = Vec::new();
-        for SideDatabase { database, .. } in cluster.databases {
+        for SideDatabase { database, .. } in cluster.databases.into_iter().filter(|_| !self.is_write_owner) {
             problem = problem.or_else(|| self.markers.problem(&node, &database));
             let mark_us = self.markers.mark_us(&database, primaries);
             sample.marks.extend(mark_us.map(|at_us| (database.clone(), at_us)));

@@ -30,7 +30,7 @@ const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subena
     EXISTS (SELECT 1 FROM pg_stat_subscription w WHERE w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL) AS running \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
-    WHERE s.subname::text = $1 ORDER BY 2";
+    WHERE s.subname::text = $1 AND (s.subenabled OR s.subslotname IS NOT NULL) ORDER BY 2";
 const HAS_STATS: &str = "SELECT to_regclass('pg_catalog.pg_stat_subscription_stats') IS NOT NULL AS counted";
 /// The columns differ between majors, so the row is read as JSON.
 const COUNTS: &str = "SELECT subid, to_jsonb(t)::text AS counts FROM pg_stat_subscription_stats t";
@@ -137,9 +137,7 @@ impl ApplyWatch {
         for row in &rows {
             let (oid, enabled, slot): (u32, bool, String) =
                 (row.get("oid"), row.get("enabled"), row.get("slot"));
-            if !enabled && slot.is_empty() {
-                continue;
-            }
+
             known.insert(oid);
             let counts = counts.get(&oid);
             let observation = WorkerObservation {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pgleap_common::statements;
+use pgleap_common::unsplit;
 use pgleap_proto::node::{Conninfo, Node};
 
 use super::sql::{Session, literal};
@@ -30,12 +31,16 @@ pub async fn published(
     upstream::query(node, publisher, database, &sql).await
 }
 
-/// Tables of a subscription in the session's database.
+/// Tables of a subscription and its streams in the session's database. One that is ahead of its worker counts as ready.
 pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscribed> {
-    let sql = "SELECT n.nspname::text, c.relname::text, r.srsubstate::text FROM pg_subscription_rel r \
+    let sql = concat!(
+        "SELECT n.nspname::text, c.relname::text, replace(r.srsubstate::text, 's', 'r') FROM pg_subscription_rel r \
                JOIN pg_subscription s ON s.oid = r.srsubid JOIN pg_class c ON c.oid = r.srrelid \
                JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_database d ON d.oid = s.subdbid \
-               WHERE s.subname::text = $1 AND d.datname = current_database() AND c.relkind <> 'S'";
+               WHERE ",
+        unsplit!("s.subname"),
+        " = $1 AND d.datname = current_database() AND c.relkind <> 'S'"
+    );
     let rows = session.query(sql, &[&subscription]).await;
     let rows =
         rows.with_context(|| format!("could not read the tables of subscription \"{subscription}\""))?;

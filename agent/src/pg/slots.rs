@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use pgleap_common::units::count;
+use pgleap_common::{stream, unsplit};
 use pgleap_proto::Lsn;
+use pgleap_proto::agent::SlotPosition;
 use tokio_postgres::Row;
 
 use super::sql::{self, Session};
@@ -41,6 +43,11 @@ pub struct Slot {
 }
 
 impl Slot {
+    /// See [`stream::slowest`].
+    pub fn slowest<'s>(&'s self, all: &'s [Slot]) -> &'s Slot {
+        stream::slowest(self, all, |slot| (&slot.name, slot.confirmed.0))
+    }
+
     /// Whether the server has removed WAL that the slot needs, or is about to remove it.
     pub fn is_lost(&self) -> bool {
         matches!(self.wal_status.as_str(), "lost" | "unreserved") || !self.restart.is_valid()
@@ -79,9 +86,10 @@ pub async fn find(session: &Session, name: &str) -> Result<Option<Slot>> {
     rows.with_context(|| format!("could not read replication slot \"{name}\""))?.first().map(slot).transpose()
 }
 
-/// The slots of these names, as far as they exist.
+/// The slots of these names, as far as they exist, and those of their streams.
 pub async fn find_all(session: &Session, names: &[&str]) -> Result<Vec<Slot>> {
-    let rows = session.fetch(concat!(columns!(), " WHERE slot_name::text = ANY ($1)"), &[&names]).await;
+    let rows =
+        session.fetch(concat!(columns!(), " WHERE ", unsplit!("slot_name"), " = ANY ($1)"), &[&names]).await;
     rows.with_context(|| "could not read replication slots")?.iter().map(slot).collect()
 }
 
@@ -111,7 +119,33 @@ pub async fn check_free(session: &Session, needed: usize) -> Result<()> {
 }
 
 /// Drops a slot, and terminates the process that still uses it. Succeeds if there is no such slot.
+/// Its copies for streams and prefetching go first.
 pub async fn drop(session: &Session, name: &str) -> Result<()> {
+    let copies = "SELECT slot_name::text FROM pg_replication_slots s WHERE substring(slot_name FROM '^(pgleap_.*)_(?:s[0-9]+of|p)[0-9]+$') = $1 \
+                  AND NOT (pg_is_in_recovery() AND to_jsonb(s) @> '{\"synced\": true}')";
+    for row in
+        session.fetch(copies, &[&name]).await.with_context(|| "could not list the replication slots")?
+    {
+        drop_one(session, row.get(0)).await?;
+    }
+    drop_one(session, name).await
+}
+
+/// Gives each slot the position of its slowest stream, and leaves the streams' slots out.
+pub fn by_database(all: &[SlotPosition]) -> Vec<SlotPosition> {
+    let own = all.iter().filter(|own| stream::Stream::parse(&own.slot).is_none());
+    own.map(|own| {
+        let slowest = stream::slowest(own, all, |one| (&one.slot, one.confirmed_lsn));
+        SlotPosition {
+            confirmed_lsn: slowest.confirmed_lsn,
+            active: own.active || slowest.active,
+            ..own.clone()
+        }
+    })
+    .collect()
+}
+
+async fn drop_one(session: &Session, name: &str) -> Result<()> {
     let wait = Wait::of(RELEASE_TIMEOUT);
     loop {
         let Some(current) = find(session, name).await? else { return Ok(()) };

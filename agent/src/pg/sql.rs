@@ -41,18 +41,21 @@ pub struct Session {
     // its time limit begin.
     client: Client,
     _closed: DropGuard,
-    prepared: Mutex<HashMap<&'static str, Statement>>,
+    prepared: Mutex<HashMap<String, Statement>>,
 }
 
 impl Session {
     /// Prepares a statement, once in this session.
-    pub async fn ready(&self, sql: &'static str) -> std::result::Result<Statement, tokio_postgres::Error> {
+    pub async fn ready(&self, sql: &str) -> std::result::Result<Statement, tokio_postgres::Error> {
         let known = self.prepared.lock().unwrap_or_else(PoisonError::into_inner).get(sql).cloned();
         if let Some(statement) = known {
             return Ok(statement);
         }
         let statement = self.client.prepare(sql).await?;
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).insert(sql, statement.clone());
+        self.prepared
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(sql.to_owned(), statement.clone());
         Ok(statement)
     }
 
@@ -66,7 +69,7 @@ impl Session {
     /// a user's table.
     pub async fn fetch(
         &self,
-        sql: &'static str,
+        sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
         self.client.query(&self.ready(sql).await?, parameters).await
@@ -75,7 +78,7 @@ impl Session {
     /// As [`Session::fetch`], for exactly one row.
     pub async fn fetch_one(
         &self,
-        sql: &'static str,
+        sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> std::result::Result<Row, tokio_postgres::Error> {
         self.client.query_one(&self.ready(sql).await?, parameters).await
@@ -203,7 +206,7 @@ pub async fn connect_running(node: &Node) -> Result<Session> {
 
 /// Whether the server is in recovery: a standby, or not promoted yet.
 pub async fn in_recovery(session: &Session) -> Result<bool> {
-    let row = session.query_one("SELECT pg_is_in_recovery()", &[]).await;
+    let row = session.fetch_one("SELECT pg_is_in_recovery()", &[]).await;
     Ok(row.with_context(|| "could not check whether the server is in recovery")?.get(0))
 }
 

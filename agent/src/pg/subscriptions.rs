@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pgleap_common::statements::schema_of;
+use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
 
 use super::sql::{self, Session, ident};
@@ -38,13 +40,17 @@ impl Subscription {
 /// The subscription of that name in the session's database.
 pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>> {
     // The progress is NULL if the origin does not exist. pg_replication_origin_progress would fail then.
-    let sql = "SELECT s.oid, s.subenabled, coalesce(s.subslotname::text, ''), array_to_string(s.subpublications, ','), \
+    let sql = concat!(
+        "SELECT s.oid, s.subenabled, coalesce(",
+        unsplit!("s.subslotname"),
+        ", ''), array_to_string(s.subpublications, ','), \
                (SELECT o.remote_lsn::text FROM pg_replication_origin_status o \
                 WHERE o.external_id = 'pg_' || s.oid) AS origin, \
                w.pid, w.received_lsn::text AS received \
                FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                LEFT JOIN pg_stat_subscription w ON w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL \
-               WHERE s.subname::text = $1 AND d.datname = current_database() LIMIT 1";
+               WHERE s.subname::text = $1 AND d.datname = current_database() LIMIT 1"
+    );
     let rows = session.fetch(sql, &[&name]).await;
     let rows = rows.with_context(|| format!("could not read subscription \"{name}\""))?;
     let Some(row) = rows.first() else { return Ok(None) };
@@ -163,22 +169,60 @@ pub async fn without_worker(session: &Session, name: &str) -> Result<Option<Stri
     Ok(rows.first().map(|row| row.get(0)))
 }
 
-/// Drops a subscription, and leaves its slot on the publisher alone. Succeeds if there is no such
+/// Whether the tables of any database are split over several streams.
+pub async fn has_streams(session: &Session) -> Result<bool> {
+    let sql = "SELECT FROM pg_subscription WHERE subenabled AND subname ~ '^pgleap_.*_s[0-9]+of[0-9]+$'";
+    Ok(!session.fetch(sql, &[]).await.with_context(|| "could not list the streams")?.is_empty())
+}
+
+/// Gives the subscription all tables of the session's database again, if they are split over several streams.
+pub async fn fold(session: &Session, name: &str) -> Result<()> {
+    let context = || format!("could not fold the streams of subscription \"{name}\"");
+    // Operations of earlier releases do not have the functions.
+    let split = "SELECT FROM pg_seclabel WHERE objoid = 0 AND provider = 'pgleap streams'";
+    if session.fetch(split, &[]).await.with_context(context)?.is_empty() {
+        return Ok(());
+    }
+    session.batch_execute(&format!("SELECT {}.fold()", ident(schema_of(name)))).await.with_context(context)
+}
+
+/// Adds all tables to a disabled subscription that will start after a switchover. The positions of a fold are void then.
+pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
+    fold(session, name).await?;
+    let sql = format!(
+        "{}; UPDATE pg_subscription_rel SET srsubstate = 'r' FROM pg_subscription s WHERE s.oid = srsubid AND subname = {} AND srsubstate = 's'",
+        pgleap_common::statements::follow_tables(name),
+        sql::literal(name)
+    );
+    session
+        .batch_execute(&sql)
+        .await
+        .with_context(|| format!("could not add tables to subscription \"{name}\""))
+}
+
+/// Drops a subscription with its streams, and leaves their slots on the publisher alone. Succeeds if there is no such
 /// subscription.
 pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
     if find(session, name).await?.is_none() {
         return Ok(());
     }
-    let sub = ident(name);
-    let statements = format!(
-        "SET statement_timeout = '60s'; SET synchronous_commit = local; BEGIN; \
-         ALTER SUBSCRIPTION {sub} DISABLE; ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); \
-         DROP SUBSCRIPTION {sub}; COMMIT"
+    fold(session, name).await?;
+    let context = || format!("could not drop subscription \"{name}\"");
+    let streams = concat!(
+        "SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND ",
+        unsplit!("subname"),
+        " = $1 ORDER BY 1 DESC"
     );
-    session
-        .batch_execute(&statements)
-        .await
-        .with_context(|| format!("could not drop subscription \"{name}\""))
+    for row in session.query(streams, &[&name]).await.with_context(context)? {
+        let sub = ident(row.get(0));
+        let statements = format!(
+            "SET statement_timeout = '60s'; SET synchronous_commit = local; BEGIN; \
+             ALTER SUBSCRIPTION {sub} DISABLE; ALTER SUBSCRIPTION {sub} SET (slot_name = NONE); \
+             DROP SUBSCRIPTION {sub}; COMMIT"
+        );
+        session.batch_execute(&statements).await.with_context(context)?;
+    }
+    Ok(())
 }
 
 /// Removes positions of origins that have no name.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use pgleap_common::tls::Peer;
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::handover_source_server::HandoverSource;
 use pgleap_proto::traffic::{
     ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SchemaReply,
@@ -17,7 +18,8 @@ use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
 use crate::error::{StepError, WithContext};
-use crate::pg::{large_objects, neighbors, unlogged};
+use crate::pg::sql::Session;
+use crate::pg::{large_objects, neighbors, shared, unlogged};
 use crate::validate::sessions::{Lease, lease};
 
 pub(super) struct HandoverService {
@@ -25,10 +27,19 @@ pub(super) struct HandoverService {
 }
 
 impl HandoverService {
+    fn node(&self, peer: &Peer, source: &SourceRequest) -> Result<Node, Status> {
+        offered_secrets(&self.host, peer, source.node.as_ref(), |database| *database == source.database)
+    }
+
+    /// For what every idle operation polls.
+    async fn shared(&self, request: &Request<SourceRequest>, action: &str) -> Result<Arc<Session>, Status> {
+        shared::session(&self.node(&agent(request, action)?, request.get_ref())?, &request.get_ref().database)
+            .await
+            .map_err(failed)
+    }
+
     async fn session(&self, peer: Peer, source: SourceRequest) -> Result<Lease, Status> {
-        let is_wanted = |database: &String| *database == source.database;
-        let node = offered_secrets(&self.host, &peer, source.node.as_ref(), is_wanted)?;
-        lease(&node, &source.database).await.map_err(failed)
+        lease(&self.node(&peer, &source)?, &source.database).await.map_err(failed)
     }
 }
 
@@ -38,10 +49,9 @@ impl HandoverSource for HandoverService {
     type UnloggedRowsStream = ReplyStream<RowBatch>;
 
     async fn consumers(&self, request: Request<SourceRequest>) -> Result<Response<ConsumersReply>, Status> {
-        let session = self.session(agent(&request, "list consumers")?, request.into_inner()).await?;
+        let session = self.shared(&request, "list consumers").await?;
         let consumers = neighbors::consumers(&session).await.map_err(failed)?;
         let lsn = neighbors::wal_position(&session).await.map_err(failed)?.0;
-        session.release();
         Ok(Response::new(ConsumersReply { consumers, lsn }))
     }
 
@@ -70,6 +80,12 @@ impl HandoverSource for HandoverService {
         &self,
         request: Request<SourceRequest>,
     ) -> Result<Response<LargeObjectVersionsReply>, Status> {
+        if !large_objects::exist(&*self.shared(&request, "list large objects").await?)
+            .await
+            .map_err(failed)?
+        {
+            return Ok(Response::new(LargeObjectVersionsReply::default()));
+        }
         let session = self.session(agent(&request, "list large objects")?, request.into_inner()).await?;
         let versions = large_objects::versions(&session).await.map_err(failed)?;
         session.release();

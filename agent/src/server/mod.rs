@@ -22,6 +22,7 @@ mod peer;
 mod refusals;
 mod rows;
 mod startup;
+mod throughput;
 mod traffic;
 
 use std::future::Future;
@@ -37,6 +38,7 @@ use pgleap_proto::agent::databases_server::DatabasesServer;
 use pgleap_proto::agent::peer_server::PeerServer;
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
+use pgleap_proto::traffic::throughput_server::ThroughputServer;
 use pgleap_proto::traffic::traffic_server::TrafficServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -135,11 +137,17 @@ impl Server {
             tokens,
             poolers: Poolers::new(config.clone(), identity.clone()),
             sides: SwitchoverService::new(config.clone(), identity.clone(), memory),
-            reads: monitor,
+            reads: monitor.clone(),
         })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let host = Arc::new(Host { config, journal });
+        let throughput = ThroughputServer::new(throughput::ThroughputService {
+            host: host.clone(),
+            callers: callers.clone(),
+            monitor,
+        })
+        .max_decoding_message_size(MAX_MESSAGE_BYTES);
         let service = agent::AgentService {
             host: host.clone(),
             runner: runner.clone(),
@@ -165,6 +173,7 @@ impl Server {
             .add_service(traffic)
             .add_service(handover)
             .add_service(databases)
+            .add_service(throughput)
             .add_service(peer);
         Ok(Server { router, listener, identity: identity.clone(), address, runner })
     }

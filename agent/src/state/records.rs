@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pgleap_proto::step::KeepTraffic;
+use pgleap_proto::step::{KeepTraffic, Validate};
 use pgleap_proto::traffic::Balancer;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,14 @@ pub trait Record: Serialize + DeserializeOwned {
 
 impl Record for KeepTraffic {
     const DIRECTORY: &'static str = "traffic";
+}
+
+/// The replication of a new primary that has no record of [`KeepTraffic`] yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CatchingUp(pub Validate);
+
+impl Record for CatchingUp {
+    const DIRECTORY: &'static str = "catching-up";
 }
 
 /// A node that the guard has fenced. The guard opens only such nodes again: two nodes of one host may share a

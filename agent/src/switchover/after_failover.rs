@@ -19,6 +19,7 @@ pub(crate) async fn restore_subscription(
     slot: &DatabaseSlot,
     failover: &Failover,
 ) -> Result<()> {
+    subscriptions::fold(session, name).await?;
     let Some(positions) = &failover.switchover else { return Ok(()) };
     let Some(found) = subscriptions::find(session, name).await?.filter(|found| !found.enabled) else {
         return Ok(());
@@ -31,9 +32,11 @@ pub(crate) async fn restore_subscription(
         let side = if schema == name { Side::New } else { Side::Old };
         slots::record_sealed_in(session, schema, side.name(), position(&positions.delivered, slot)).await?;
         // The origin comes last, because it shows that the rest is done.
-        for sql in [statements::follow_tables(name), statements::advance_origin(name, &start.to_string())] {
-            session.batch_execute(&sql).await.with_context(context)?;
-        }
+        subscriptions::follow_all_tables(session, name).await?;
+        session
+            .batch_execute(&statements::advance_origin(name, &start.to_string()))
+            .await
+            .with_context(context)?;
     }
     if found.slot.is_empty() {
         let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(&slot.slot));

@@ -106,11 +106,10 @@ async fn check_slots_drained(source: &Source, lsn: Lsn, limit: Wait) -> Result<(
         }
     };
     let behind = source.sessions.0.iter().zip(slots).filter(|(_, slot)| slot.confirmed < end);
-    try_join_all(behind.map(|(database, _)| check_slot_empty(source, database))).await.map(drop)
+    try_join_all(behind.map(|(database, slot)| check_slot_empty(source, database, slot.name))).await.map(drop)
 }
 
-async fn check_slot_empty(source: &Source, database: &Database) -> Result<()> {
-    let name = source.view.own_slot(&database.facts);
+async fn check_slot_empty(source: &Source, database: &Database, name: String) -> Result<()> {
     let row =
         database.session.fetch_one(REMAINING_CHANGES, &[&name, &ident(source.view.publication())]).await;
     let changes: i64 =

@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use pgleap_common::statements;
+use pgleap_common::unsplit;
+
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
 use tokio::time::Instant;
@@ -60,8 +61,12 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
 
 /// `ALTER SUBSCRIPTION` reaches only its own database, and from PostgreSQL 16 on wakes the worker. It sets
 /// these columns of the shared catalog.
-const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL \
-    WHERE subname::text = $1 AND (subenabled OR subslotname IS NOT NULL)";
+const DISABLE: &str = concat!(
+    "UPDATE pg_subscription SET subenabled = false, subslotname = NULL \
+    WHERE ",
+    unsplit!("subname"),
+    " = $1 AND (subenabled OR subslotname IS NOT NULL)"
+);
 
 /// Disables the subscriptions of all databases in one durable transaction, and removes the names of their
 /// slots. Does nothing if they are stopped already. Their [workers](super::workers) stay until something
@@ -82,7 +87,7 @@ pub(super) async fn stop(view: &View, sessions: &Sessions) -> Result<()> {
     mute_triggers(view, &Vec::from_iter(&sessions.0), false).await
 }
 
-/// See [`statements::ddl::mute_triggers`].
+/// See [`pgleap_common::statements::ddl::mute_triggers`].
 pub(super) async fn mute_triggers(view: &View, databases: &[&Database], is_muted: bool) -> Result<()> {
     let each =
         databases.iter().map(|database| ddl::mute_triggers(&database.session, &view.cluster.tag, is_muted));
@@ -150,7 +155,11 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
             database.facts.database
         )
     };
-    follow_all_tables(view, database).await?;
+    // The event trigger adds each new table to the subscription, unless the table's transaction is too old to
+    // see the subscription. No such transaction is left on a fenced node.
+    subscriptions::follow_all_tables(&database.session, view.subscription()).await?;
+    // A fold may have exchanged the origin.
+    let found = find(view, database).await?;
     name_slot(view, database).await?;
     if found.origin < position {
         // The server logs the advance, but this transaction writes nothing else. The message makes its commit
@@ -176,18 +185,9 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     Ok(true)
 }
 
-/// The event trigger adds each new table to the subscription, unless the table's transaction is too old to
-/// see the subscription. No such transaction is left on a fenced node.
-async fn follow_all_tables(view: &View, database: &Database) -> Result<()> {
-    let name = view.subscription();
-    let added = database.session.batch_execute(&statements::follow_tables(name)).await;
-    added.with_context(|| {
-        format!("could not add tables to subscription \"{name}\" in database \"{}\"", database.facts.database)
-    })
-}
-
 async fn name_slot(view: &View, database: &Database) -> Result<()> {
     let name = view.subscription();
+    subscriptions::fold(&database.session, name).await?;
     let slot = view.upstream_slot(&database.facts);
     let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(slot).trim_start());
     let named = database.session.batch_execute(&sql).await;

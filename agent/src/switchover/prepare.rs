@@ -396,6 +396,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     notes.extend(target.counters.is_none().then(|| {
         format!("transaction IDs may go backwards, because the agent on host {host} is of an earlier release")
     }));
+    crate::throughput::settings::restore(target.sessions.any()?).await?;
     let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
     target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;

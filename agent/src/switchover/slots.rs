@@ -23,12 +23,13 @@ pub(super) async fn find(view: &View, database: &Database) -> Result<Slot> {
     check(view, database, slots::find(&database.session, view.own_slot(&database.facts)).await?)
 }
 
-/// As [`find`], for all databases in one query.
+/// As [`find`], for all databases in one query. Returns the slot of the slowest stream, if there are several.
 pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Slot>> {
     let names: Vec<&str> = sessions.0.iter().map(|database| view.own_slot(&database.facts)).collect();
     let found = slots::find_all(sessions.any()?, &names).await?;
     let of = |(database, name): (&Database, &&str)| {
         check(view, database, found.iter().find(|slot| slot.name == **name).cloned())
+            .map(|own| own.slowest(&found).clone())
     };
     sessions.0.iter().zip(&names).map(of).collect()
 }

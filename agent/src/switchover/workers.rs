@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
 
 use super::view::View;
@@ -28,9 +29,13 @@ pub(super) enum Workers {
 
 /// The workers of all databases, and those of the given processes that still run. Every transaction holds a
 /// lock.
-const WORKERS: &str = "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
-    WHERE s.subname::text = $1 AND NOT s.subenabled AND w.pid IS NOT NULL AND ($2 OR w.pid IN (SELECT pid FROM pg_locks)) \
-    UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($3::int[])";
+const WORKERS: &str = concat!(
+    "SELECT w.pid FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
+    WHERE ",
+    unsplit!("s.subname"),
+    " = $1 AND NOT s.subenabled AND w.pid IS NOT NULL AND ($2 OR w.pid IN (SELECT pid FROM pg_locks)) \
+    UNION SELECT pid FROM pg_stat_activity WHERE pid = ANY ($3::int[])"
+);
 
 /// Terminates the workers, and waits until they have exited.
 pub(super) async fn end(view: &View, session: &Session, which: Workers, limit: Wait) -> Result<()> {
@@ -67,7 +72,8 @@ pub(super) async fn end_of(
     }
 }
 
-const RUNNING: &str = "SELECT pid FROM pg_stat_subscription WHERE subname::text = $1 AND pid IS NOT NULL";
+const RUNNING: &str =
+    concat!("SELECT pid FROM pg_stat_subscription WHERE ", unsplit!("subname"), " = $1 AND pid IS NOT NULL");
 
 /// The workers that run now.
 pub(super) async fn running(view: &View, session: &Session) -> Result<Vec<i32>> {

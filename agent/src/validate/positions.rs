@@ -3,6 +3,7 @@
 //! nothing else.
 
 use futures::future::try_join;
+use pgleap_common::unsplit;
 use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest};
 use pgleap_proto::node::Node;
 use tokio_postgres::types::ToSql;
@@ -14,10 +15,14 @@ use crate::pg::{counters, sql};
 const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END)::text AS lsn";
 
-const SLOTS: &str = "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
+const SLOTS: &str = concat!(
+    "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
     active, coalesce(wal_status, '') AS wal_status FROM pg_catalog.pg_replication_slots \
-    WHERE slot_type = 'logical' AND slot_name::text = ANY ($1::text[]) \
-    AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name";
+    WHERE slot_type = 'logical' AND ",
+    unsplit!("slot_name"),
+    " = ANY ($1::text[]) \
+    AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name"
+);
 
 /// Handles one request. The reply lacks slots that do not exist. With `databases`, it also lacks slots of
 /// other databases.
@@ -63,7 +68,11 @@ pub async fn slot_positions(
             wal_status: row.try_get("wal_status").with_context(context)?,
         });
     }
-    Ok(SlotPositionsReply { current_lsn: sql::lsn(&server, "lsn")?.0, slots, counters })
+    Ok(SlotPositionsReply {
+        current_lsn: sql::lsn(&server, "lsn")?.0,
+        slots: crate::pg::slots::by_database(&slots),
+        counters,
+    })
 }
 
 async fn nudge(node: &Node, database: &str) -> Result<()> {

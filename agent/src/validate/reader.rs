@@ -13,7 +13,7 @@ use crate::pg::sql::{Session, ident, literal};
 /// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail.
 /// Members of `pg_read_all_data` can use this session's temporary schema. So only the bootstrap superuser (10) gets
 /// EXECUTE, and what a previous owner may have altered is reset.
-const PREPARE: &str = "DECLARE owner oid := (SELECT relowner FROM pg_class WHERE oid = to_regclass(TABLE)); \
+const PREPARE: &str = "DECLARE owner oid := OWNER; \
     acl aclitem[] := ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]; BEGIN \
     IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
     IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
@@ -44,6 +44,13 @@ const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_rol
 /// Undoes [`crate::pg::sql::NO_VIEWS`]. The functions of a view would not run as superuser here.
 const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings WHERE name = 'restrict_nonsystem_relation_kind'";
 
+/// The transaction that creates the temporary function under this name. `owner` is an expression for its owner's OID.
+pub(crate) fn create_function(name: &str, owner: &str) -> String {
+    let block =
+        PREPARE.replace("BODY", &literal(BODY)).replace("pgleap_read", name).replacen("OWNER", owner, 1);
+    format!("BEGIN; {LOCAL_SETTINGS}; DO {}; COMMIT", literal(&block))
+}
+
 /// One snapshot of one table. A session whose reader is dropped without [`Reader::end`] must not be used again.
 pub struct Reader<'a> {
     session: &'a Session,
@@ -60,10 +67,11 @@ impl<'a> Reader<'a> {
         settings: &str,
     ) -> Result<Self, Error> {
         let name = format!("{}.{}", ident(schema), ident(table));
-        let prepare = literal(&PREPARE.replace("BODY", &literal(BODY)).replace("TABLE", &literal(&name)));
-        let begin = format!(
-            "BEGIN; {LOCAL_SETTINGS}; DO {prepare}; COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}"
+        let create = create_function(
+            "pgleap_read",
+            &format!("(SELECT relowner FROM pg_class WHERE oid = to_regclass({}))", literal(&name)),
         );
+        let begin = format!("{create}; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}");
         session.batch_execute(&begin).await?;
         let mut relation = format!("ONLY {name}");
         let mut read_only = "SET TRANSACTION READ ONLY".to_owned();

@@ -24,6 +24,8 @@ use crate::state::records;
 
 /// Time between two scans of the records, and between two checks of a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// With this much free space, a node is checked less often. No server writes that much in between.
+const CALM_FREE_BYTES: u64 = 8 << 30;
 /// Longest wait for a server's reply.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -121,7 +123,10 @@ impl WalGuards {
                 tracing::warn!(operation, node, reason = problem, "could not monitor the retained WAL");
             }
             logged = problem;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_calm = self
+                .last_observed(&key.0, &key.1)
+                .is_some_and(|kept| kept.level == Level::Fine.name() && kept.free_bytes > CALM_FREE_BYTES);
+            tokio::time::sleep(if is_calm { 4 * POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
         self.observed.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
     }

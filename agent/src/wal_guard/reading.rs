@@ -11,11 +11,12 @@ use crate::fence::pause_window;
 use crate::pg::sql::{self, Session};
 
 /// The server needs the WAL after the oldest of these positions whether the operation has slots or not: the
-/// last checkpoint, other slots, and `wal_keep_size` before the end.
+/// last checkpoint, other slots, and `wal_keep_size` before the end. The copies for streams and
+/// prefetching are dropped with their slot.
 const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
       ELSE pg_current_wal_lsn() END)::text AS lsn, \
     least((SELECT redo_lsn FROM pg_control_checkpoint()), \
-      (SELECT min(restart_lsn) FROM pg_replication_slots WHERE slot_name::text <> ALL ($1)))::text AS needed, \
+      (SELECT min(restart_lsn) FROM pg_replication_slots WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
     pg_size_bytes(current_setting('wal_keep_size')) AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
     (SELECT coalesce(max(extract(epoch FROM clock_timestamp() - xact_start)), 0)::bigint FROM pg_stat_activity \
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::statements::{SPARE_SLOTS, beat, trailed_slot};
+use pgleap_common::stream::Stream;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Side;
 use tokio::sync::watch::Sender;
@@ -86,6 +87,18 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     }
     for (own, original) in wanted {
         let main = find(original).filter(|slot| publishes && !slot.is_lost());
+        // The subscriber's agent drops these after a fold, unless it is gone.
+        for copy in all.iter().filter(|slot| {
+            slot.active_pid.is_none() && Stream::parse(&slot.name).is_some_and(|(of, _)| of == original)
+        }) {
+            if !server.get::<_, bool>("standby")
+                && main.is_none_or(|main| {
+                    copy.confirmed.is_valid() && main.confirmed.since(copy.confirmed) > max_trail
+                })
+            {
+                slots::drop(&session, &copy.name).await?;
+            }
+        }
         if let Some(trailing) = find(&own.name) {
             let is_near = |main: &Slot| main.confirmed.0.saturating_sub(trailing.confirmed.0) <= max_trail;
             let is_useful = !trailing.is_lost() && main.is_some_and(is_near);
@@ -93,7 +106,9 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             if !is_useful && !is_being_rewound(&session, own).await? {
                 slots::drop(&session, &own.name).await?;
             }
-        } else if main.is_some_and(|main| main.active_pid.is_some() && main.confirmed.is_valid()) {
+        } else if main
+            .is_some_and(|main| main.slowest(&all).active_pid.is_some() && main.confirmed.is_valid())
+        {
             missing.push((own, original));
         }
     }

@@ -227,6 +227,7 @@ fn conversion_under_load_applies_every_transaction_once() {
             slots: slots.clone(),
             target_lsn: target,
             failover: None,
+            streams: None,
         });
         servers.step("subscribe", subscribe.clone()).await.unwrap();
         assert!(servers.is_done("subscribe", subscribe.clone()).await);

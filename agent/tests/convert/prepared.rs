@@ -99,6 +99,7 @@ fn prepared_transaction_spanning_slot_creation_arrives_once() {
             slots: slots.clone(),
             target_lsn: target,
             failover: None,
+            streams: None,
         };
         servers.step("subscribe", Kind::Subscribe(subscribe)).await.unwrap();
         servers.sql(&old, "app", "COMMIT PREPARED 'straddles'").await;

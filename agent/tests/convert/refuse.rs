@@ -234,6 +234,7 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
             slots: made.slots.clone(),
             target_lsn,
             failover: None,
+            streams: None,
         });
         let error = servers.step("enable", enable(target_lsn)).await.unwrap_err();
         assert!(

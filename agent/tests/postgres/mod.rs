@@ -126,6 +126,17 @@ impl Cluster {
         self.run("pg_ctl", &["-D", &self.node.data_dir, "-l", &log, "-w", "-s", "start"]);
     }
 
+    /// Restarts the server with this shutdown mode.
+    pub fn restart(&self, mode: &str) {
+        let log = dir_text(Path::new(&self.node.data_dir), "server.log");
+        self.run("pg_ctl", &["-D", &self.node.data_dir, "-l", &log, "-m", mode, "-w", "-s", "restart"]);
+    }
+
+    /// The server's log.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(Path::new(&self.node.data_dir).join("server.log")).unwrap()
+    }
+
     /// A program of this server's, as the user it runs as.
     pub fn command(&self, program: &str) -> Command {
         let path = Path::new(&self.node.bin_dir).join(program);

@@ -41,8 +41,7 @@ pub fn arrived(pair: &Pair, writer: Side, what: &str) {
 
 /// The errors in a server's log, the newest last.
 fn errors(server: &Cluster) -> String {
-    let log =
-        std::fs::read_to_string(Path::new(&server.node.data_dir).join("server.log")).unwrap_or_default();
+    let log = server.log();
     let lines: Vec<&str> =
         log.lines().filter(|line| line.contains("ERROR") || line.contains("DETAIL")).collect();
     lines.get(lines.len().saturating_sub(4)..).unwrap_or_default().join("\n")
@@ -150,6 +149,7 @@ fn drop_reverse_subscription(pair: &Pair) -> Kind {
         slots: vec![DatabaseSlot { database: "app".into(), slot: slot.clone(), lsn: 0 }],
         target_lsn: pair.new.sql("app", &position).trim().parse().unwrap(),
         failover: None,
+        streams: None,
     })
 }
 

@@ -26,12 +26,14 @@ mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]
 mod postgres;
+mod prefetch;
 mod quorum;
 mod replay;
 mod resync;
 mod sequences;
 mod skips;
 mod steps;
+mod streams;
 #[path = "../support/mod.rs"]
 mod support;
 mod switch;

@@ -32,7 +32,7 @@ pub const HANDOVER: &str = "HANDOVER";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 21] = [
+const SCRIPTS: [&str; 22] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/text.sql"),
@@ -52,6 +52,7 @@ const SCRIPTS: [&str; 21] = [
     include_str!("ddl/resync_publisher.sql"),
     include_str!("ddl/continuity.sql"),
     include_str!("ddl/gap_ddl.sql"),
+    include_str!("ddl/streams.sql"),
     include_str!("ddl/install.sql"),
     include_str!("ddl/privileges.sql"),
 ];

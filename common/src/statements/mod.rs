@@ -7,8 +7,10 @@ pub mod identity;
 
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::DatabaseSlot;
+use pgleap_proto::traffic::Streams;
 
 use crate::quote::{conninfo, ident, literal};
+use crate::stream::Stream;
 
 /// The comment of the marker's schema, which identifies it as pgleap's.
 pub const MARKER_COMMENT: &str = "Made by pgleap: how far one side of an upgrade has followed the other.";
@@ -50,6 +52,12 @@ pub const SPARE_SLOTS: i64 = 3;
 /// The slot that trails this one, so that the publisher can send recent transactions again.
 pub fn trailing_slot(slot: &str) -> String {
     format!("{slot}_t")
+}
+
+/// A database's slot and its persistent copies, all of which Patroni has to ignore.
+pub fn with_copies(slot: &str, streams: Option<Streams>) -> Vec<String> {
+    let streams = Stream::all(streams.unwrap_or_default().count).map(|stream| stream.slot(slot));
+    [slot.to_owned(), trailing_slot(slot)].into_iter().chain(streams).collect()
 }
 
 /// The inverse of [`trailing_slot`]. `None`: this logical slot of an operation is not a trailing slot.
@@ -94,10 +102,11 @@ pub fn create_marker(schema: &str) -> Vec<String> {
 /// The heartbeat of the publisher: `old` or `new`.
 ///
 /// It uses `clock_timestamp`, not `now`: a transaction may wait for the row, and its start time would then be
-/// too old.
+/// too old. The rows are updated in a fixed order, because several streams would otherwise deadlock.
 pub fn beat(schema: &str, side: &str) -> String {
     format!(
-        "UPDATE {0}.marker SET at = pg_catalog.clock_timestamp(), mark = mark + (side = {2})::int WHERE side IN ({1}, {2})",
+        "WITH first AS (UPDATE {0}.marker SET at = pg_catalog.clock_timestamp() WHERE side = {1} RETURNING at) \
+         UPDATE {0}.marker SET at = first.at, mark = mark + 1 FROM first WHERE side = {2}",
         ident(schema),
         literal(side),
         literal(&format!("{side}, heartbeats"))

@@ -43,7 +43,12 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
     operator.start(start("s-1")).await.unwrap();
     events_until(&mut operator, "ledger", "waiting").await;
     // The state refuses this one itself.
-    let reads = SwitchReadsRequest { name: "ledger".into(), percent: 10, request_id: "r-1".into() };
+    let reads = SwitchReadsRequest {
+        name: "ledger".into(),
+        percent: 10,
+        request_id: "r-1".into(),
+        ..Default::default()
+    };
     assert_eq!(operator.switch_reads(reads).await.unwrap_err().code(), Code::FailedPrecondition);
     let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
     operator.cancel(cancel).await.unwrap();

@@ -32,6 +32,7 @@ mod rollout;
 mod start;
 mod statements;
 mod status;
+mod throughput;
 mod traffic;
 mod traffic_status;
 mod unknown_status;

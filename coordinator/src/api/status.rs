@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use jiff::Timestamp;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{
@@ -83,17 +83,19 @@ impl Api {
         let details = match extent {
             Extent::Brief | Extent::Known => vec![Default::default(); selected.len()],
             Extent::Whole => {
-                let details =
-                    selected.iter().map(|operation| join(self.lag(operation), self.readiness(operation)));
+                let details = selected.iter().map(|operation| {
+                    join3(self.lag(operation), self.readiness(operation), self.apply_rates(operation))
+                });
                 join_all(details).await
             }
         };
         let now = Timestamp::now();
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
-        let operations = selected.iter().zip(details).map(|(operation, (lag, readiness))| {
+        let operations = selected.iter().zip(details).map(|(operation, (lag, readiness, apply_rates))| {
             let Readiness { blockers, deferred_checks, reminders, schema_age, inspection_age } = readiness;
             let mut status = OperationStatus {
+                apply_rates,
                 blockers,
                 deferred_checks,
                 reminders,

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{join, try_join};
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{
     FinishReply, FinishRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest,
     TrySwitchoverReply, TrySwitchoverRequest,
 };
 use pgleap_proto::{Code, Diagnostic};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::blockers::{Source, refusal, validate_accept};
@@ -22,21 +25,48 @@ use pgleap_core::state::{Command, Operation, Status as Lifecycle};
 /// Longest time for aborting a dry run.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The blockers are checked again if prewarming has taken this much longer.
+const MAX_CHECK_AGE: Duration = Duration::from_secs(5);
+
 impl Api {
     pub(super) async fn move_reads(
         &self,
         peer: &Peer,
         request: SwitchReadsRequest,
     ) -> Result<SwitchReadsReply, Status> {
-        let SwitchReadsRequest { name, percent, request_id } = request;
+        let SwitchReadsRequest { name, percent, request_id, prewarm_seconds, accept_partial_transactions } =
+            request;
         let percent = u8::try_from(percent).unwrap_or(u8::MAX);
+        let (state, mut notes) = (self.raft.read().await.map_err(refused)?.state, Vec::new());
+        // The log gives the reason for any other request that it refuses.
+        if let Ok(found) = find(&state, &name)
+            && found.status == Lifecycle::Ready
+            && !found.rehearsal
+            && percent <= 100
+            && percent != found.traffic.reads
+            && let Some(topology) =
+                found.plan.traffic_topology().filter(|topology| !topology.balancers.is_empty())
+        {
+            let to = if percent > found.traffic.reads { Side::New } else { Side::Old };
+            // Reads return to the write owner at once, because that may be urgent.
+            if to != found.traffic.writer {
+                if found.plan.has_streams() && !accept_partial_transactions {
+                    let error = Diagnostic::new(
+                        Code::ConfirmationRequired,
+                        "cannot move reads to the subscriber without confirmation",
+                    );
+                    return Err(precondition(error.with_detail("It may apply changes in several streams, so readers can see parts of a transaction.").with_hint("Use --yes to confirm.")));
+                }
+                notes = self.prewarm(found, &topology, to, prewarm_seconds).await;
+            }
+        }
         let operation = self
             .propose_for(peer, Target::Operation(&name), &request_id, |operation| Command::SetReads {
                 operation,
                 percent,
             })
             .await?;
-        Ok(SwitchReadsReply { operation })
+        Ok(SwitchReadsReply { operation, notes })
     }
 
     pub(super) async fn switch_writes(
@@ -45,7 +75,7 @@ impl Api {
         request: SwitchoverRequest,
     ) -> Result<SwitchoverReply, Status> {
         let to = target_side(request.to)?;
-        let SwitchoverRequest { name, accept, request_id, .. } = request;
+        let SwitchoverRequest { name, accept, request_id, prewarm_seconds, .. } = request;
         validate_accept(&accept).map_err(invalid)?;
         let state = self.raft.read().await.map_err(refused)?.state;
         let mut notes = Vec::new();
@@ -61,14 +91,18 @@ impl Api {
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
-            let blockers;
-            (blockers, notes) = tokio::join!(
-                self.blockers(found, &topology, Source::Agents(&accept)),
-                self.unmoved(&topology, to)
-            );
-            if let Some(error) = refusal(&found.plan.cluster, to, &blockers, &accept) {
-                return Err(precondition(error));
+            let check = async || {
+                let blockers = self.blockers(found, &topology, Source::Agents(&accept)).await;
+                refusal(&found.plan.cluster, to, &blockers, &accept)
+                    .map_or_else(|| Ok(Instant::now()), |error| Err(precondition(error)))
+            };
+            let prepare =
+                join(self.unmoved(&topology, to), self.prewarm(found, &topology, to, prewarm_seconds));
+            let (checked, (unmoved, cold)) = try_join(check(), prepare.map(Ok)).await?;
+            if checked.elapsed() > MAX_CHECK_AGE {
+                check().await?;
             }
+            notes = [unmoved, cold].concat();
         }
         let accepted = accept.clone();
         let operation =

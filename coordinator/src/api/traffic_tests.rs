@@ -23,6 +23,7 @@ fn to(side: Side, request_id: &str, accept: &[&str]) -> SwitchoverRequest {
         to: side.into(),
         accept: accept.iter().map(|name| (*name).to_owned()).collect(),
         request_id: request_id.into(),
+        prewarm_seconds: 0,
     }
 }
 
@@ -180,14 +181,24 @@ async fn switchover_rollback_switchover_and_finish() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
 
-    let reads = SwitchReadsRequest { name: "ledger".into(), percent: 30, request_id: "r-1".into() };
+    let reads = SwitchReadsRequest {
+        name: "ledger".into(),
+        percent: 30,
+        request_id: "r-1".into(),
+        ..Default::default()
+    };
     client.switch_reads(reads.clone()).await.unwrap();
     client.switch_reads(reads).await.unwrap();
     let waiting = status(&mut client).await;
     assert!(waiting.next.starts_with("pgleap switchover ledger"), "{}", waiting.next);
     let traffic = waiting.traffic.unwrap();
     assert_eq!((traffic.writer.as_str(), traffic.reads, traffic.nodes.len()), ("old", 30, 4));
-    let too_many = SwitchReadsRequest { name: "ledger".into(), percent: 300, request_id: "r-2".into() };
+    let too_many = SwitchReadsRequest {
+        name: "ledger".into(),
+        percent: 300,
+        request_id: "r-2".into(),
+        ..Default::default()
+    };
     assert_eq!(client.switch_reads(too_many).await.unwrap_err().code(), Code::FailedPrecondition);
 
     // Data that is not replicated blocks the switchover until it is accepted.

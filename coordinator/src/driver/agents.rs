@@ -11,6 +11,7 @@ use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::databases_client::DatabasesClient;
 use pgleap_proto::caller::{Caller, Meant};
+use pgleap_proto::traffic::throughput_client::ThroughputClient;
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
@@ -59,6 +60,8 @@ pub type Link = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 pub type AgentCalls = AgentClient<InterceptedService<Link, Caller>>;
 /// The calls that change the replicated databases.
 pub type DatabaseCalls = DatabasesClient<InterceptedService<Link, Caller>>;
+/// As [`TrafficCalls`].
+pub type ThroughputCalls = ThroughputClient<InterceptedService<Link, Caller>>;
 /// The calls that move traffic.
 pub type TrafficCalls = TrafficClient<InterceptedService<Link, Caller>>;
 
@@ -156,6 +159,13 @@ impl Agents {
     pub(super) async fn databases(&self, host: &str, address: &str) -> Result<DatabaseCalls, Unreachable> {
         let meant = self.raft.latest().state.agents.get(host).map(Meant::from);
         Ok(DatabasesClient::with_interceptor(self.link(host, address).await?, self.caller(meant)))
+    }
+
+    /// As [`Agents::traffic`].
+    pub async fn throughput(&self, host: &str, address: &str) -> Result<ThroughputCalls, Unreachable> {
+        let meant = self.raft.latest().state.agents.get(host).map(Meant::from);
+        Ok(ThroughputClient::with_interceptor(self.link(host, address).await?, self.caller(meant))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     fn caller(&self, meant: Option<Meant>) -> Caller {

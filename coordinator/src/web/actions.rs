@@ -157,7 +157,13 @@ impl Action {
                 .await
                 .map(|reply| Some(reply.into_inner())),
             Action::Switchover | Action::Reverse => api
-                .switchover(visitor.request(SwitchoverRequest { name, to, accept, request_id }))
+                .switchover(visitor.request(SwitchoverRequest {
+                    prewarm_seconds: 5,
+                    name,
+                    to,
+                    accept,
+                    request_id,
+                }))
                 .await
                 .map(|_| None),
             Action::Finish => {

@@ -50,8 +50,13 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
         // connection proves that the network allows it.
         let reach = cluster.new_leader().map(|leader| cluster.reach_back(leader)).into_iter().collect();
         let fence_logins = vec![cluster.old.replication.user.clone(), cluster.new.replication.user.clone()];
-        let query =
-            NodeQuery { node: Some(cluster.old_node(node)), reach, fence_logins, ..NodeQuery::default() };
+        let query = NodeQuery {
+            node: Some(cluster.old_node(node)),
+            reach,
+            fence_logins,
+            measure_writes: true,
+            ..NodeQuery::default()
+        };
         add_query(&node.host, query);
     }
     for (index, node) in cluster.new.nodes.iter().enumerate() {

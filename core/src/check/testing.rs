@@ -153,6 +153,7 @@ fn server(cluster: &ClusterSpec, node: &Node) -> ServerFacts {
     let settings = [
         ("wal_level", "logical"),
         ("max_replication_slots", "20"),
+        ("max_connections", "100"),
         ("max_wal_senders", "20"),
         ("max_worker_processes", "32"),
         ("max_logical_replication_workers", "16"),

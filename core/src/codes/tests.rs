@@ -129,10 +129,11 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 19] = [
+const INFORMATIONAL_CHECKS: [&str; 21] = [
     "archiving",
     "certificates",
     "collations",
+    "connections",
     "dependents",
     "direct-clients",
     "event-triggers",
@@ -148,6 +149,7 @@ const INFORMATIONAL_CHECKS: [&str; 19] = [
     "restrictions",
     "sequences",
     "synchronous",
+    "throughput",
     "unlogged-tables",
 ];
 

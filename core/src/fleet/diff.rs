@@ -101,6 +101,13 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("options.verify_sample_percent", p.verify_sample_percent.to_string()),
             ("options.disk_margin_percent", p.disk_margin_percent.to_string()),
             ("options.ddl", p.ddl.name().to_owned()),
+            (
+                "options.streams",
+                match p.streams {
+                    Some(streams) if streams.is_automatic => "auto".to_owned(),
+                    streams => streams.map_or(1, |streams| streams.count).to_string(),
+                },
+            ),
             ("options.resync", if p.manual_resync { "manual" } else { "automatic" }.to_owned()),
             ("options.validate.parallel", p.validate.parallel.to_string()),
             ("options.validate.chunk_rows", p.validate.chunk_rows.to_string()),

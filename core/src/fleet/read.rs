@@ -11,6 +11,7 @@ use super::spec::{
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
 };
 use super::waiver::waiver;
+use pgleap_proto::traffic::Streams;
 
 /// The default of Debian's packages and of the PostgreSQL project's own.
 const SOCKET_DIR: &str = "/var/run/postgresql";
@@ -254,6 +255,14 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
     let ddl = section.optional_choice("ddl", &DdlSpec::NAMES.map(|(name, _)| name));
     let ddl = DdlSpec::NAMES.into_iter().find(|(name, _)| Some(*name) == ddl).map(|(_, policy)| policy);
     let resync = section.optional_choice("resync", &["automatic", "manual"]);
+    let streams = if section.has_text("streams") {
+        section.optional_choice("streams", &["auto"]).map(|_| Streams { count: 4, is_automatic: true })
+    } else {
+        section
+            .optional_number("streams", 1, 8)
+            .filter(|count| *count > 1)
+            .map(|count| Streams { count: small(count), is_automatic: false })
+    };
     let mut validate = section.section("validate", None);
     let rows = ValidateSpec {
         parallel: validate.optional_number("parallel", 1, 64).map_or(defaults.validate.parallel, small),
@@ -273,6 +282,7 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
         disk_margin_percent: margin.map_or(defaults.disk_margin_percent, small),
         ddl: ddl.unwrap_or(defaults.ddl),
         manual_resync: resync == Some("manual"),
+        streams,
         validate: rows,
     }
 }

@@ -356,6 +356,13 @@ impl<'r, 't> Section<'r, 't> {
         truth.unwrap_or_default()
     }
 
+    /// Whether the value of a key is a string other than a quoted number.
+    pub(super) fn has_text(&self, key: &str) -> bool {
+        self.table
+            .and_then(|table| table.get(key)?.get_ref().as_str())
+            .is_some_and(|text| text.parse::<u64>().is_err())
+    }
+
     /// Whether the file contains this table.
     pub(super) fn exists(&self) -> bool {
         self.table.is_some()

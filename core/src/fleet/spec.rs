@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_common::statements::ddl::Policy;
 use pgleap_proto::step::DdlPolicy;
+use pgleap_proto::traffic::Streams;
 use serde::{Deserialize, Serialize};
 
 use super::guard::GuardSpec;
@@ -230,6 +231,9 @@ pub struct OptionsSpec {
     /// Tables are resynchronized only by `pgleap resync`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub manual_resync: bool,
+    /// `None`: one stream for each database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streams: Option<Streams>,
     /// Options for comparing all rows.
     pub validate: ValidateSpec,
 }
@@ -298,6 +302,7 @@ impl Default for OptionsSpec {
             disk_margin_percent: 20,
             ddl: DdlSpec::default(),
             manual_resync: false,
+            streams: None,
             validate: ValidateSpec::default(),
         }
     }

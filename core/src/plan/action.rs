@@ -7,7 +7,7 @@ mod route;
 mod seed;
 mod upgrade;
 
-use pgleap_common::statements::trailing_slot;
+use pgleap_common::statements;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{
@@ -38,16 +38,24 @@ pub(super) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     }))
 }
 
-pub(super) fn with_trailing_slots(slots: &[DatabaseSlot]) -> impl Iterator<Item = DatabaseSlot> {
-    slots
-        .iter()
-        .flat_map(|slot| [slot.clone(), DatabaseSlot { slot: trailing_slot(&slot.slot), ..slot.clone() }])
+pub(super) fn with_copies(draft: &Draft<'_>, slots: &[DatabaseSlot]) -> impl Iterator<Item = DatabaseSlot> {
+    slots.iter().flat_map(|own| {
+        statements::with_copies(&own.slot, draft.cluster.options.streams)
+            .into_iter()
+            .map(|slot| DatabaseSlot { slot, ..own.clone() })
+    })
 }
 
-fn protect(node: Node, side: Side, physical: Vec<String>, logical: &[DatabaseSlot]) -> Action {
+fn protect(
+    draft: &Draft<'_>,
+    node: Node,
+    side: Side,
+    physical: Vec<String>,
+    logical: &[DatabaseSlot],
+) -> Action {
     let physical = physical.into_iter().map(|slot| SparedSlot { slot, database: String::new() });
     let logical =
-        with_trailing_slots(logical).map(|slot| SparedSlot { slot: slot.slot, database: slot.database });
+        with_copies(draft, logical).map(|slot| SparedSlot { slot: slot.slot, database: slot.database });
     of(Kind::ProtectFromPatroni(ProtectFromPatroni {
         node: Some(node),
         slots: physical.chain(logical).collect(),

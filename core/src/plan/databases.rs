@@ -32,6 +32,13 @@ impl Plan {
         self.replicates_ddl() && self.repairs_gaps()
     }
 
+    /// Whether the tables of a database may be split over several subscriptions.
+    pub fn has_streams(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step.action.kind, Some(Kind::Subscribe(Subscribe { streams: Some(_), .. }))))
+    }
+
     /// Names the slots of a new database.
     pub fn new_database(&self, name: &str, oid: u32) -> SideDatabase {
         let [forward_slot, reverse_slot] =

@@ -13,14 +13,13 @@
 //! - `PGLEAP_BENCH_RATE`: target transactions per second during the switchovers
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use comfy_table::presets::UTF8_BORDERS_ONLY;
-use comfy_table::{CellAlignment, Table};
+use comfy_table::Table;
 use pgleap_proto::fleet::{OperationStatus, TrySwitchoverReply};
+use pgleap_tests::benchmark::{self, say, setting, table};
 use pgleap_tests::by_hand::{self, Raw};
 use pgleap_tests::by_hand_switchover::ByHand;
 use pgleap_tests::harness::Fleet;
@@ -31,25 +30,7 @@ use pgleap_tests::switching::{self, ACCEPT_WATCHED, Side};
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let outcome = tokio::select! {
-        outcome = bench() => outcome,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            let _ = writeln!(std::io::stderr(), "bench: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn say(text: &str) -> Result<()> {
-    Ok(writeln!(std::io::stdout().lock(), "{text}")?)
-}
-
-fn setting(name: &str) -> Option<u32> {
-    std::env::var(name).ok()?.parse().ok()
+    benchmark::main(bench()).await
 }
 
 /// `bench large`: the same switchovers under the same load, with 23 databases and 10,000 identity columns.
@@ -390,15 +371,6 @@ async fn flush_disk(fleet: &Fleet) -> Result<()> {
         node.execute("postgres", "CHECKPOINT").await?;
     }
     fleet.base.run("/usr/bin/sync", &[]).await.map(drop)
-}
-
-fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY).set_header(header);
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    table
 }
 
 /// Returns the name of a step without its node: `seed.clone_node/n1` becomes `seed.clone_node`.

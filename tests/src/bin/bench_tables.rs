@@ -3,42 +3,26 @@
 //! Environment variables: `PGLEAP_BENCH_TABLES`, the number of tables, and `PGLEAP_BENCH_DATABASES`, of
 //! databases over which they are distributed.
 
-use std::io::Write;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::TrySwitchoverReply;
 use pgleap_tests::applications::Applications;
+use pgleap_tests::benchmark::{self, say, setting};
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, Side};
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let outcome = tokio::select! {
-        outcome = bench() => outcome,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            let _ = writeln!(std::io::stderr(), "bench_tables: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn say(text: &str) -> Result<()> {
-    Ok(writeln!(std::io::stdout().lock(), "{text}")?)
-}
-
-fn setting(name: &str, default: u32) -> u32 {
-    std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
+    benchmark::main(bench()).await
 }
 
 async fn bench() -> Result<()> {
-    let (tables, databases) =
-        (setting("PGLEAP_BENCH_TABLES", 10_000), setting("PGLEAP_BENCH_DATABASES", 20).max(1));
+    let (tables, databases) = (
+        setting("PGLEAP_BENCH_TABLES").unwrap_or(10_000),
+        setting("PGLEAP_BENCH_DATABASES").unwrap_or(20).max(1),
+    );
     say(&format!("Creating {tables} tables in {databases} databases."))?;
     let mut scenario = Scenario::begin(switching::options_for(databases)).await?;
     let fleet = &scenario.fleet;

@@ -72,9 +72,13 @@ impl Fleet {
 
     /// Sends a signal to the agent of a host, mostly SIGSTOP or SIGCONT.
     pub fn signal_agent(&self, host: &str, signal: Signal) -> Result<()> {
-        let process = self.agents.get(host).and_then(|agent| agent.process.as_ref());
-        let process = process.with_context(|| format!("the agent of {host} is not running"))?;
-        Ok(kill(Pid::from_raw(i32::try_from(process.pid())?), signal)?)
+        let pid = self.agent_pid(host).with_context(|| format!("the agent of {host} is not running"))?;
+        Ok(kill(Pid::from_raw(pid), signal)?)
+    }
+
+    /// Returns the process ID of a host's agent.
+    pub fn agent_pid(&self, host: &str) -> Option<i32> {
+        Some(self.agents.get(host)?.process.as_ref()?.pid().cast_signed())
     }
 
     /// Returns the `[[patroni]]` section for a host. It says how to reach Patroni's REST API and, for a

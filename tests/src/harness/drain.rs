@@ -20,9 +20,14 @@ pub async fn drain(
     limit: Duration,
 ) -> Result<()> {
     for database in databases {
+        let lsn = primary.value(database, "SELECT pg_current_wal_insert_lsn()").await?.unwrap_or_default();
         let sql = "INSERT INTO load.marks VALUES (gen_random_uuid()) RETURNING id";
         let mark = primary.value(database, sql).await?.unwrap_or_default();
-        let question = format!("SELECT 1 FROM load.marks WHERE id = '{mark}'");
+        // With several streams, the mark passes through only one. The others have to pass a later heartbeat.
+        let question = format!(
+            "SELECT 1 FROM load.marks WHERE id = '{mark}' AND NOT EXISTS (SELECT FROM pg_subscription s \
+             JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE subslotname ~ '_s.of.$' AND remote_lsn <= '{lsn}')"
+        );
         for server in std::iter::once(leader).chain(replicas) {
             let what =
                 format!("a row written in {database} of {} to arrive on {}", primary.name, server.name);

@@ -311,6 +311,7 @@ impl Fleet {
             balancers: self
                 .balancer
                 .iter()
+                .filter(|_| self.old.nodes.len() + self.new.len() > 2)
                 .map(|balancer| BalancerEntry {
                     name: balancer.host.clone(),
                     host: balancer.host.clone(),

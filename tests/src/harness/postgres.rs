@@ -1,6 +1,6 @@
 //! One PostgreSQL server of the harness: its binaries, directories, port and connections.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -97,6 +97,11 @@ impl Server {
 
     /// Starts the server with options on its command line.
     pub async fn start_with(&self, base: &Base, options: &str) -> Result<()> {
+        self.start_preloading(base, options, None).await
+    }
+
+    /// As [`Server::start_with`], and with a library in `LD_PRELOAD`.
+    pub async fn start_preloading(&self, base: &Base, options: &str, library: Option<&Path>) -> Result<()> {
         let log = base.join("log").join(format!("postgres-{}.log", self.name));
         // The server inherits its output descriptors from `pg_ctl`. They must be files: a pipe would stay
         // open as long as the server runs.
@@ -105,7 +110,7 @@ impl Server {
         base.user.own(&output)?;
         let mut command = base.command_on(&self.name, self.bin_dir.join("pg_ctl"));
         command.args(["start", "-w", "-s", "-t", "60", "-D"]).arg(&self.data_dir).arg("-l").arg(&log);
-        command.args(["-o", options]);
+        command.args(["-o", options]).envs(library.map(|library| ("LD_PRELOAD", library)));
         command.stdin(std::process::Stdio::null()).stdout(file.try_clone()?).stderr(file);
         let status = tokio::process::Command::from(command).status().await?;
         if !status.success() {

@@ -67,7 +67,12 @@ impl Probe {
 }
 
 async fn set_reads(operator: &Operator, turn: u32) -> Result<()> {
-    let request = SwitchReadsRequest { name: PROBE.into(), percent: turn % 100, request_id: request_id() };
+    let request = SwitchReadsRequest {
+        name: PROBE.into(),
+        percent: turn % 100,
+        request_id: request_id(),
+        ..Default::default()
+    };
     let reply = operator.call("switch-reads", |mut client| {
         let request = request.clone();
         async move { client.switch_reads(request).await }

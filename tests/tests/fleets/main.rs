@@ -78,6 +78,7 @@ mod switchover;
 mod switchover_failovers;
 mod switchover_faults;
 mod synchronous;
+mod throughput;
 mod upgrade_15_18;
 mod version;
 mod virtual_addresses;

@@ -26,16 +26,27 @@ test_each!(survives;
     new_publisher: (Side::New, Side::New),
 );
 
-async fn survives((side, writer): (Side, Side)) -> Result<()> {
+async fn begin(streams: u32) -> Result<Scenario> {
     let patroni = PatroniOptions::steady();
     let mut options = patroni_fleets::options(2, PatroniOptions { hba: Hba::Dynamic, ..patroni.clone() });
     options.fleet.new_patroni = Some(patroni.for_new());
+    options.fleet.options.push(("streams".into(), streams.to_string()));
     let mut scenario = Scenario::begin(options).await?;
     scenario.omit_balancer().await?;
     scenario.prepare_for_switchover().await?;
+    Ok(scenario)
+}
+
+async fn promote_after_crash(scenario: &Scenario, side: Side, rewinds: bool) -> Result<()> {
     // Without the timeout, Patroni restarts a primary that has crashed.
-    let config = json!({"primary_start_timeout": 0, "postgresql": {"use_pg_rewind": side != writer}});
+    let config = json!({"primary_start_timeout": 0, "postgresql": {"use_pg_rewind": rewinds}});
     scenario.patroni(side)?.configure(&config).await?;
+    Ok(())
+}
+
+async fn survives((side, writer): (Side, Side)) -> Result<()> {
+    let mut scenario = begin(1).await?;
+    promote_after_crash(&scenario, side, side != writer).await?;
     scenario.load(ledger::Options::light(20.0)).await?;
     if writer == Side::New {
         scenario.switch().await?;
@@ -65,7 +76,11 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     if side != writer {
         records.iter().try_for_each(Record::none_failed)?;
     }
-    scenario.prove_both_sides(writer, &records).await?;
+    end(scenario, writer, &records).await
+}
+
+async fn end(mut scenario: Scenario, writer: Side, records: &[Record]) -> Result<()> {
+    scenario.prove_both_sides(writer, records).await?;
     scenario.fleet.pgleap_ok(&["validate", &scenario.fleet.name]).await?;
     let diff: DiffReply =
         serde_json::from_str(&scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name, "--json"]).await?)?;
@@ -74,6 +89,27 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     scenario.nothing_is_left(writer).await?;
     scenario.fleet.passed();
     Ok(())
+}
+
+/// Each cluster crashes while the tables are split over several streams.
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_survive_both_failovers() -> Result<()> {
+    let mut scenario = begin(3).await?;
+    scenario.load(ledger::Options { first_worker: 200, rate: 20.0, ..ledger::Options::default() }).await?;
+    for side in [Side::Old, Side::New] {
+        promote_after_crash(&scenario, side, side == Side::New).await?;
+    }
+    scenario.leader(Side::New).until_streams(3).await?;
+    crash_subscriber(&mut scenario, Side::New).await?;
+    scenario.leader(Side::New).until_streams(3).await?;
+    let mut records = crash_publisher(&mut scenario, Side::Old).await?;
+    scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
+    scenario.load(ledger::Options { first_worker: 250, rate: 20.0, ..ledger::Options::default() }).await?;
+    scenario.leader(Side::New).until_streams(3).await?;
+    scenario.switch().await?;
+    scenario.leader(Side::Old).until_streams(3).await?;
+    records.extend(scenario.stop_load().await?);
+    end(scenario, Side::New, &records).await
 }
 
 async fn there_and_back(scenario: &Scenario) -> Result<()> {

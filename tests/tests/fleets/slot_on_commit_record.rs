@@ -194,6 +194,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
         slots: made.clone(),
         target_lsn: target,
         failover: None,
+        streams: None,
     };
     steps.act("n1", "subscribe", Kind::Subscribe(subscribe)).await?;
     let enable = EnableSubscriptions {

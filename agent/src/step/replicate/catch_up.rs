@@ -19,6 +19,7 @@ use crate::pg::server_log::ServerLog;
 use crate::pg::subscriptions::Launcher;
 use crate::pg::{relations, sql, subscriptions};
 use crate::resync::Resync;
+use crate::state::records::{self, CatchingUp};
 use crate::step::{Probe, Step};
 use crate::validate::request::Compare;
 use crate::wait::Wait;
@@ -161,12 +162,14 @@ impl CatchUpStep {
 
     /// Takes a mark now, waits until every slot has passed it, and returns it.
     async fn pass_mark(&self, cx: &Context) -> Result<Lsn> {
+        let started = tokio::time::Instant::now();
         let log = ServerLog::from_now(self.node()?);
         let mut peer = self.peer(cx).await?;
         let first = self.positions(&mut peer, true).await?;
         let mark = Lsn(first.current_lsn);
         cx.report.log("pgleap", format!("waiting until every slot is confirmed past {mark}"));
         let from = slowest_slot(&self.0.slots, &first.slots)?;
+        let mut reached = from.confirmed_lsn;
         let (params, mut failures) = (self.replication(), self.failures().await?);
         let (mut missing_worker, mut launcher) = (Wait::of(NO_WORKER_TIMEOUT), Launcher::woken());
         loop {
@@ -184,6 +187,12 @@ impl CatchUpStep {
             }
             if now.slots.iter().all(|slot| slot.active && Lsn(slot.confirmed_lsn) >= mark) {
                 return Ok(mark);
+            }
+            // Streams fail at each DDL statement, until they are folded.
+            if std::mem::replace(&mut reached, slowest.confirmed_lsn) < reached
+                || subscriptions::has_streams(&sql::connect_any(self.node()?).await?).await?
+            {
+                failures = self.failures().await?;
             }
             self.check_failures(&failures, &log).await?;
             match self.without_worker(&log).await? {
@@ -211,7 +220,11 @@ impl CatchUpStep {
                     launcher.remind(&session, &self.0.subscription).await?;
                 }
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            // Each round connects to every database, which takes time from a long catch-up.
+            tokio::time::sleep(
+                (started.elapsed() / 10).clamp(Duration::from_millis(200), Duration::from_secs(2)),
+            )
+            .await;
         }
     }
 }
@@ -258,6 +271,12 @@ impl Step for CatchUpStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
+        records::save(
+            &cx.config.state_dir,
+            &cx.operation,
+            &self.node()?.name,
+            &CatchingUp(self.replication()),
+        )?;
         self.pass_mark(cx).await.map(|_| ())
     }
 

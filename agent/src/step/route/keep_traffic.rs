@@ -155,6 +155,8 @@ impl Step for KeepTrafficStep {
         // The monitor would do this, but it ends here. Other steps report a server that is down.
         if let Ok(session) = sql::connect_any(node).await {
             crate::switchover::handover::recover(node, &session).await?;
+            // A standby that was cloned during a catch-up has them too.
+            crate::throughput::settings::restore(&session).await?;
         }
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;

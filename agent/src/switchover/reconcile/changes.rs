@@ -3,25 +3,14 @@
 
 use std::collections::HashMap;
 
-use bytes::{Buf, TryGetError};
 use pgleap_proto::agent::{OfferedRow, OfferedTable, OfferedValue};
+
+use crate::pg::pgoutput::{self, Cell, Malformed, Message, Parsed, Relation};
 
 /// PostgreSQL's own types have oids below this one (transam.h, `FirstNormalObjectId`). Their equality
 /// operators need no search path.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
-/// A message ended too early.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid pgoutput message")]
-pub(super) struct Malformed;
-
-impl From<TryGetError> for Malformed {
-    fn from(_: TryGetError) -> Malformed {
-        Malformed
-    }
-}
-
-type Parsed<T> = std::result::Result<T, Malformed>;
 /// The values of a row. `None` stands for a large value that a change left as it was.
 type Cells = Vec<Option<OfferedValue>>;
 
@@ -45,61 +34,37 @@ struct Table {
 
 impl Changes {
     /// Applies the next message.
-    pub fn take(&mut self, mut message: &[u8]) -> Parsed<()> {
-        let message = &mut message;
-        match message.try_get_u8()? {
-            b'R' => self.relation(message),
-            b'I' => {
-                let table = self.table(message.try_get_u32()?)?;
-                message.try_get_u8()?;
-                let cells = cells(message)?;
-                table.add(cells.into_iter().map(Option::unwrap_or_default).collect());
-                Ok(())
-            }
-            b'U' => {
-                let table = self.table(message.try_get_u32()?)?;
-                let before = if message.try_get_u8()? == b'N' {
-                    None
-                } else {
-                    let before = cells(message)?;
-                    message.try_get_u8()?;
-                    Some(before)
-                };
-                table.change(before, cells(message)?);
-                Ok(())
-            }
-            b'D' => {
-                let table = self.table(message.try_get_u32()?)?;
-                message.try_get_u8()?;
-                table.remove(&cells(message)?);
-                Ok(())
-            }
-            b'T' => {
-                let count = message.try_get_u32()?;
-                message.try_get_u8()?;
-                for _ in 0..count {
-                    self.table(message.try_get_u32()?)?.touched += 1;
+    pub fn take(&mut self, message: &[u8]) -> Parsed<()> {
+        match pgoutput::parse(message)? {
+            Message::Relation(relation) => self.relation(relation),
+            Message::Change { relation, is_insert, old, new } => {
+                let table = self.table(relation)?;
+                match (old.map(cells), new.map(cells)) {
+                    (_, Some(new)) if is_insert => {
+                        table.add(new.into_iter().map(Option::unwrap_or_default).collect())
+                    }
+                    (old, Some(new)) => table.change(old, new),
+                    (old, None) => table.remove(&old.ok_or(Malformed)?),
                 }
-                Ok(())
             }
-            _ => Ok(()),
+            Message::Truncate(relations) => {
+                for relation in relations {
+                    self.table(relation)?.touched += 1;
+                }
+            }
+            Message::Begin(_) | Message::Other => {}
         }
+        Ok(())
     }
 
-    fn relation(&mut self, message: &mut &[u8]) -> Parsed<()> {
-        let oid = message.try_get_u32()?;
-        let (schema, name) = (text(message)?, text(message)?);
-        let identity = message.try_get_u8()?;
+    fn relation(&mut self, Relation { oid, schema, name, identity, columns }: Relation) {
         let mut table = Table::default();
         let mut comparable = true;
-        for at in 0..message.try_get_u16()? {
-            let in_identity = message.try_get_u8()? & 1 == 1;
-            table.offered.columns.push(text(message)?);
-            let kind = message.try_get_u32()?;
-            message.try_get_u32()?;
-            if in_identity {
-                table.identity.push(at.into());
-                comparable &= kind < FIRST_NORMAL_OID;
+        for (at, column) in columns.into_iter().enumerate() {
+            table.offered.columns.push(column.name);
+            if column.is_in_identity {
+                table.identity.push(at);
+                comparable &= column.type_oid < FIRST_NORMAL_OID;
             }
         }
         let keyed = matches!(identity, b'd' | b'i') && !table.identity.is_empty() && comparable;
@@ -119,7 +84,6 @@ impl Changes {
             self.at.insert(oid, self.tables.len());
             self.tables.push(table);
         }
-        Ok(())
     }
 
     fn table(&mut self, oid: u32) -> Parsed<&mut Table> {
@@ -183,29 +147,13 @@ impl Table {
     }
 }
 
-fn text(message: &mut &[u8]) -> Parsed<String> {
-    let end = message.iter().position(|byte| *byte == 0).ok_or(Malformed)?;
-    let (text, rest) = message.split_at_checked(end).ok_or(Malformed)?;
-    *message = rest;
-    message.try_get_u8()?;
-    String::from_utf8(text.to_vec()).map_err(|_| Malformed)
-}
-
-fn cells(message: &mut &[u8]) -> Parsed<Cells> {
-    let count = message.try_get_u16()?;
-    let cell = |_| {
-        Ok(match message.try_get_u8()? {
-            b'n' => Some(OfferedValue { text: None }),
-            b'u' => None,
-            _ => {
-                let length = usize::try_from(message.try_get_u32()?).map_err(|_| Malformed)?;
-                let (value, rest) = message.split_at_checked(length).ok_or(Malformed)?;
-                *message = rest;
-                Some(OfferedValue { text: Some(value.to_vec()) })
-            }
-        })
+fn cells(row: Vec<Cell<'_>>) -> Cells {
+    let cell = |cell| match cell {
+        Cell::Null => Some(OfferedValue { text: None }),
+        Cell::Unchanged => None,
+        Cell::Text(text) => Some(OfferedValue { text: Some(text.to_vec()) }),
     };
-    (0..count).map(cell).collect()
+    row.into_iter().map(cell).collect()
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ DECLARE
   gap jsonb := {schema}.gap();
   most constant int := 100000;
 BEGIN
-  IF gap IS NULL OR NOT {schema}.is_subscriber() OR gap ? 'checked' AND EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
+  IF gap IS NULL OR NOT {schema}.is_subscriber() OR {schema}.is_split() OR gap ? 'checked' AND EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
   RETURN (SELECT jsonb_build_object('token', gap -> 'token', 'slot', (SELECT subslotname FROM pg_subscription WHERE oid = {schema}.subscription()),
       'known', coalesce(jsonb_object_agg(id, outcome IS NOT NULL AND facts ? 'lsn'), '{}'), 'after', CASE count(*) WHEN most THEN min(at) ELSE '-infinity' END)
     FROM (SELECT * FROM {schema}.ddl WHERE tag NOT IN ('GAP', 'RESYNC', 'COMPARE', 'TRUNCATE', 'DEFINITION') ORDER BY at DESC LIMIT most) AS newest);

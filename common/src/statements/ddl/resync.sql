@@ -66,6 +66,8 @@ $$;
 CREATE FUNCTION {schema}.make_stale(root oid, more jsonb DEFAULT '{}') RETURNS void LANGUAGE plpgsql AS $$
 DECLARE id oid;
 BEGIN
+  -- Reading pg_subscription also keeps the tables from being split until this transaction ends.
+  PERFORM {schema}.fold() WHERE {schema}.subscription() IS NOT NULL;
   FOREACH id IN ARRAY ARRAY(SELECT oid FROM pg_class WHERE oid = ANY ({schema}.with_descendants(root)) AND relkind IN ('r', 'p')) LOOP
     IF {schema}.is_copying(id) THEN
       PERFORM pg_terminate_backend(pid) FROM pg_stat_subscription WHERE subid = {schema}.subscription() AND relid = id;

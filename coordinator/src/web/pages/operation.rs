@@ -183,6 +183,7 @@ fn node(node: &NodeStatus, writes: bool, limit: u64) -> Markup {
 fn health(status: &OperationStatus) -> Markup {
     html! {
         section {
+            @for lines in format::apply_rates(&status.apply_rates) { p { "Applying " (lines.join("; ")) } }
             @if let Some(wal) = &status.wal {
                 p {
                     (format::kept_wal(wal)) span class="dim" { (format::observed(wal.age_seconds)) }

@@ -16,6 +16,7 @@ mod certificates;
 mod checksums;
 mod collations;
 mod column_types;
+mod connections;
 mod databases;
 mod dependents;
 mod direct_clients;
@@ -69,6 +70,7 @@ mod standby_minor;
 mod subscriptions;
 mod synchronous;
 mod tablespaces;
+mod throughput;
 mod unlogged_references;
 mod unlogged_tables;
 mod versions;
@@ -113,6 +115,8 @@ pub static TABLE: &[Check] = &[
     slots::CHECK,
     failover_slots::CHECK,
     senders::CHECK,
+    connections::CHECK,
+    throughput::CHECK,
     way_back::CHECK,
     wal_retention::CHECK,
     synchronous::CHECK,

@@ -15,7 +15,7 @@ use crate::fleet::NewNodeSpec;
 pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     // The new primary's physical slot may be on any old node, because it is on the one that it streams from.
     // The reverse slots are on the new primary, which the old Patroni does not manage.
-    protect(draft.old_leader_node(), Side::Old, vec![draft.physical_slot(node)], &draft.slots)
+    protect(draft, draft.old_leader_node(), Side::Old, vec![draft.physical_slot(node)], &draft.slots)
 }
 
 pub(in crate::plan) fn seed_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {

@@ -87,7 +87,7 @@ pub(in crate::plan) fn hand_over(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
 pub(in crate::plan) fn protect_from_new_patroni(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
     // The standbys need their slots until each has been handed over to Patroni.
     let physical = draft.cluster.new_replicas().iter().map(|replica| draft.physical_slot(replica)).collect();
-    protect(draft.managed_primary(), Side::New, physical, &draft.reverse_slots)
+    protect(draft, draft.managed_primary(), Side::New, physical, &draft.reverse_slots)
 }
 
 pub(in crate::plan) fn new_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {

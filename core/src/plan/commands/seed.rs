@@ -4,18 +4,23 @@ use super::super::draft::Draft;
 use super::super::quote::{program, psql};
 use super::start_server;
 use crate::fleet::NewNodeSpec;
-use crate::plan::action::with_trailing_slots;
+use crate::plan::action::with_copies;
 use pgleap_common::quote::{conninfo, literal, sh};
 use pgleap_proto::node::SeedPatroni;
 use pgleap_proto::step::DatabaseSlot;
 
 pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
-    protect(&draft.old_leader.rest, vec![draft.physical_slot(node)], &draft.slots)
+    protect(draft, &draft.old_leader.rest, vec![draft.physical_slot(node)], &draft.slots)
 }
 
-pub(super) fn protect(rest: &str, physical: Vec<String>, logical: &[DatabaseSlot]) -> Vec<String> {
+pub(super) fn protect(
+    draft: &Draft<'_>,
+    rest: &str,
+    physical: Vec<String>,
+    logical: &[DatabaseSlot],
+) -> Vec<String> {
     let physical = physical.into_iter().map(|slot| serde_json::json!({"name": slot, "type": "physical"}));
-    let logical = with_trailing_slots(logical)
+    let logical = with_copies(draft, logical)
         .map(|slot| serde_json::json!({"name": slot.slot, "type": "logical", "plugin": "pgoutput"}));
     let ignored: Vec<serde_json::Value> = physical.chain(logical).collect();
     let merged = serde_json::json!({ "ignore_slots": ignored });

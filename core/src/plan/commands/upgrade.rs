@@ -138,7 +138,7 @@ fn to_patroni(draft: &Draft<'_>, node: &NewNodeSpec, wanted: &str) -> Vec<String
 
 pub(in crate::plan) fn protect_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let physical = draft.cluster.new_replicas().iter().map(|replica| draft.physical_slot(replica)).collect();
-    seed::protect(&node.rest, physical, &draft.reverse_slots)
+    seed::protect(draft, &node.rest, physical, &draft.reverse_slots)
 }
 
 pub(in crate::plan) fn drop_slot(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {

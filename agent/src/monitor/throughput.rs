@@ -1,0 +1,89 @@
+//! Runs [`crate::throughput`] for each primary: from the step `catch_up` on, and then from the node's own record.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use pgleap_common::tls::TlsIdentity;
+use pgleap_proto::step::{KeepTraffic, Validate};
+use pgleap_proto::traffic::ApplyRate;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::resync::replication;
+use crate::state::records::{self, CatchingUp};
+use crate::throughput::{self, Replication};
+use pgleap_proto::side::Side;
+
+/// Operation and node.
+type Key = (String, String);
+
+#[derive(Debug)]
+struct Task {
+    params: Validate,
+    rates: watch::Receiver<Vec<ApplyRate>>,
+    _handle: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tasks(Mutex<HashMap<Key, Task>>);
+
+impl Tasks {
+    /// Starts and stops tasks to match these monitored nodes, and the records of those that are catching up.
+    pub fn update<'a>(
+        &self,
+        state_dir: &Path,
+        tls: &TlsIdentity,
+        monitored: impl Iterator<Item = (&'a Key, &'a (Side, KeepTraffic))>,
+    ) {
+        let mut wanted = HashMap::new();
+        for (key, (side, record)) in monitored.filter(|(_, (_, record))| record.leader) {
+            wanted.extend(record.cluster.as_ref().map(|cluster| {
+                (key.clone(), Validate { node: record.node.clone(), ..replication(cluster, *side) })
+            }));
+        }
+        for key in records::list::<CatchingUp>(state_dir) {
+            if !wanted.contains_key(&key)
+                && let Ok(Some(CatchingUp(params))) = records::load(state_dir, &key.0, &key.1)
+            {
+                wanted.insert(key, params);
+            }
+        }
+        let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.retain(|key, task| wanted.get(key).is_some_and(|params| is_same(params, &task.params)));
+        for (key, params) in wanted {
+            tasks.entry(key).or_insert_with_key(|(operation, _)| {
+                let (sender, rates) = watch::channel(Vec::new());
+                let replication = Replication {
+                    state_dir: state_dir.to_owned(),
+                    operation: operation.clone(),
+                    tls: tls.clone(),
+                    params: params.clone(),
+                };
+                Task {
+                    params,
+                    rates,
+                    _handle: AbortOnDropHandle::new(tokio::spawn(throughput::run(replication, sender))),
+                }
+            });
+        }
+    }
+
+    pub fn rates(&self, key: &Key) -> Vec<ApplyRate> {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(key)
+            .map(|task| task.rates.borrow().clone())
+            .unwrap_or_default()
+    }
+}
+
+/// The two records differ in details. The task continues, so that the figures of the first catch-up remain.
+fn is_same(a: &Validate, b: &Validate) -> bool {
+    let [a, b] = [a, b].map(|params| {
+        let slots = Vec::from_iter(params.slots.iter().map(|slot| (&slot.database, &slot.slot)));
+        (params.publisher_node.as_ref().map(|node| &node.name), &params.publisher_agent, slots)
+    });
+    a == b
+}

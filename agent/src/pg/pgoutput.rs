@@ -1,0 +1,108 @@
+//! Parses the messages of pgoutput, version 1, with values as text.
+
+use bytes::{Buf, TryGetError};
+use pgleap_proto::Lsn;
+
+/// A message ended too early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid pgoutput message")]
+pub struct Malformed;
+
+impl From<TryGetError> for Malformed {
+    fn from(_: TryGetError) -> Malformed {
+        Malformed
+    }
+}
+
+pub type Parsed<T> = Result<T, Malformed>;
+
+pub enum Message<'m> {
+    /// With the position of the commit record.
+    Begin(Lsn),
+    Relation(Relation),
+    /// An insert has no `old` row, and a delete no `new` one. Neither has an update that keeps its key an `old` one.
+    Change {
+        relation: u32,
+        is_insert: bool,
+        old: Option<Vec<Cell<'m>>>,
+        new: Option<Vec<Cell<'m>>>,
+    },
+    Truncate(Vec<u32>),
+    Other,
+}
+
+pub struct Relation {
+    pub oid: u32,
+    pub schema: String,
+    pub name: String,
+    /// As `pg_class.relreplident`.
+    pub identity: u8,
+    pub columns: Vec<Column>,
+}
+
+pub struct Column {
+    pub name: String,
+    pub type_oid: u32,
+    pub is_in_identity: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cell<'m> {
+    Null,
+    /// A TOASTed value that an update has left as it was.
+    Unchanged,
+    Text(&'m [u8]),
+}
+
+pub fn parse(mut message: &[u8]) -> Parsed<Message<'_>> {
+    let message = &mut message;
+    Ok(match message.try_get_u8()? {
+        b'B' => Message::Begin(Lsn(message.try_get_u64()?)),
+        b'R' => Message::Relation(Relation {
+            oid: message.try_get_u32()?,
+            schema: text(message)?,
+            name: text(message)?,
+            identity: message.try_get_u8()?,
+            columns: (0..message.try_get_u16()?).map(|_| column(message)).collect::<Parsed<_>>()?,
+        }),
+        kind @ (b'I' | b'U' | b'D') => Message::Change {
+            relation: message.try_get_u32()?,
+            is_insert: kind == b'I',
+            old: (message.first() != Some(&b'N')).then(|| row(message)).transpose()?,
+            new: (kind != b'D').then(|| row(message)).transpose()?,
+        },
+        b'T' => {
+            let (count, _options) = (message.try_get_u32()?, message.try_get_u8()?);
+            Message::Truncate((0..count).map(|_| message.try_get_u32()).collect::<Result<_, _>>()?)
+        }
+        _ => Message::Other,
+    })
+}
+
+fn column(message: &mut &[u8]) -> Parsed<Column> {
+    let (flags, name, type_oid, _modifier) =
+        (message.try_get_u8()?, text(message)?, message.try_get_u32()?, message.try_get_u32()?);
+    Ok(Column { name, type_oid, is_in_identity: flags & 1 == 1 })
+}
+
+fn text(message: &mut &[u8]) -> Parsed<String> {
+    let end = message.iter().position(|byte| *byte == 0).ok_or(Malformed)?;
+    let text = message.split_off(..end).ok_or(Malformed)?;
+    message.try_get_u8()?;
+    String::from_utf8(text.to_vec()).map_err(|_| Malformed)
+}
+
+fn row<'m>(message: &mut &'m [u8]) -> Parsed<Vec<Cell<'m>>> {
+    let (_kind, count) = (message.try_get_u8()?, message.try_get_u16()?);
+    let cell = |_| {
+        Ok(match message.try_get_u8()? {
+            b'n' => Cell::Null,
+            b'u' => Cell::Unchanged,
+            _ => {
+                let length = message.try_get_u32()? as usize;
+                Cell::Text(message.split_off(..length).ok_or(Malformed)?)
+            }
+        })
+    };
+    (0..count).map(cell).collect()
+}

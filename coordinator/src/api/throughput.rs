@@ -1,0 +1,116 @@
+//! The apply rates for the status, and warming a cluster before reads or writes move to it.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use pgleap_core::plan::{OnHost, Phase, Side, TrafficTopology};
+use pgleap_core::state::Operation;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::{ApplyRate, NodeRequest, PrewarmRequest};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::Api;
+use crate::driver::ThroughputCalls;
+use crate::explain::explain_status;
+
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Leaves the rest of a request its share of [`pgleap_proto::bounds::OPERATOR_REQUEST`].
+const MAX_PREWARM_SECONDS: u32 = 300;
+
+impl Api {
+    /// Empty if they are unknown. The status reports an agent that is down.
+    pub(super) async fn apply_rates(&self, operation: &Operation) -> Vec<ApplyRate> {
+        let replicates =
+            operation.is_upgrading() && operation.phase().is_none_or(|phase| phase >= Phase::Replicate);
+        let Some(topology) = operation.plan.traffic_topology().filter(|_| replicates) else {
+            return Vec::new();
+        };
+        let call = async {
+            let (mut client, request) =
+                self.throughput(operation, topology.leader(operation.traffic.writer.other())).await?;
+            client.apply_rates(request).await
+        };
+        timeout(RPC_TIMEOUT, call)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .map(|reply| reply.into_inner().rates)
+            .unwrap_or_default()
+    }
+
+    /// Gives each node of a cluster the hot pages of a node with the same role in the other one. A cold cluster is slow
+    /// but correct, so failures are returned as notes.
+    pub(super) async fn prewarm(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        to: Side,
+        seconds: u32,
+    ) -> Vec<String> {
+        let seconds = seconds.min(MAX_PREWARM_SECONDS);
+        let [(source, sources), (target, targets)] = [to.other(), to].map(|side| {
+            let primary = topology.leader(side);
+            let is_standby = |(of, at): &&(Side, OnHost<Node>)| {
+                *of == side && at.what.name != primary.what.name && !operation.abandoned.contains(&at.host)
+            };
+            (primary, Vec::from_iter(topology.nodes.iter().filter(is_standby).map(|(_, at)| at)))
+        });
+        let analyze = async {
+            let (mut client, request) = self.throughput(operation, target).await?;
+            client.analyze_tables(request).await.map(drop)
+        };
+        let pages = async {
+            let primary = (target, self.copy_hot_pages(operation, source, target).await);
+            let pairs = targets.iter().zip(sources.iter().cycle().chain(std::iter::repeat(&source)));
+            let standbys = pairs.map(|(target, source)| async move {
+                (*target, self.copy_hot_pages(operation, source, target).await)
+            });
+            [vec![primary], join_all(standbys).await].concat()
+        };
+        let note = |(at, result): (&OnHost<Node>, Result<(), Status>)| {
+            let status = result.err().filter(|status| status.code() != Code::Unimplemented)?;
+            Some(format!(
+                "node {} may be slow at first, because it could not be prewarmed: {}",
+                at.what.name,
+                explain_status(&status)
+            ))
+        };
+        if seconds == 0 {
+            return Vec::new();
+        }
+        match timeout(Duration::from_secs(seconds.into()), futures::future::join(analyze, pages)).await {
+            Ok((analyzed, pages)) => {
+                std::iter::once((target, analyzed)).chain(pages).filter_map(note).collect()
+            }
+            Err(_) => vec![format!(
+                "the {to} cluster may be slow at first, because prewarming it took more than {seconds} s"
+            )],
+        }
+    }
+
+    async fn copy_hot_pages(
+        &self,
+        operation: &Operation,
+        source: &OnHost<Node>,
+        target: &OnHost<Node>,
+    ) -> Result<(), Status> {
+        let (mut client, request) = self.throughput(operation, source).await?;
+        let pages = Some(client.list_hot_pages(request).await?.into_inner());
+        let (mut client, request) = self.throughput(operation, target).await?;
+        client.prewarm(PrewarmRequest { target: Some(request), pages }).await.map(drop)
+    }
+
+    async fn throughput(
+        &self,
+        operation: &Operation,
+        at: &OnHost<Node>,
+    ) -> Result<(ThroughputCalls, NodeRequest), Status> {
+        let client = self
+            .agents
+            .throughput(&at.host, &at.agent)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok((client, NodeRequest { operation: operation.id.clone(), node: at.what.name.clone() }))
+    }
+}
