@@ -244,6 +244,13 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     let first = agent.observed(&server, &disk).await;
     assert_eq!((first.level.as_str(), first.slots.len(), first.closed), ("fine", 2, false), "{first:?}");
 
+    for copy in ["pgleap_aaaaaa_5_s1of2", "pgleap_aaaaaa_5_s2of2"] {
+        server.sql(
+            "postgres",
+            &format!("SELECT pg_copy_logical_replication_slot('pgleap_aaaaaa_5', '{copy}')"),
+        );
+    }
+
     // Nothing reads the slots.
     let write_until = async |agent: &Agent, level: &str| loop {
         let written = write(&server);
@@ -259,7 +266,7 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     // Slots of others, one of them named as if it were of an operation.
     server.sql("postgres", "SELECT pg_create_physical_replication_slot('backup', true)");
     server.sql("postgres", "SELECT pg_create_logical_replication_slot('pgleap_bbbbbb_5', 'pgoutput')");
-    let all = "backup n1 pgleap_aaaaaa_5 pgleap_bbbbbb_5";
+    let all = "backup n1 pgleap_aaaaaa_5 pgleap_aaaaaa_5_s1of2 pgleap_aaaaaa_5_s2of2 pgleap_bbbbbb_5";
 
     write_until(&agent, "hold").await;
     let held = agent.step(ANOTHER, Verb::Do, 1, &physical("n2")).await;

@@ -93,8 +93,8 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
     Ok(SettleReply { positions, timings: watch.timings() })
 }
 
-/// Waits until the source's mark has arrived in every database, and sets its sequences then. Each database
-/// has one subscription, which applies commits in their order. So the mark arrives after every write of the
+/// Waits until the source's mark has arrived in every database, and sets its sequences then. Commits are applied in
+/// their order, and of several streams only the last applies the mark. So the mark arrives after every write of the
 /// clients, and after a `TRUNCATE … RESTART IDENTITY`, which sets sequences back here, too.
 async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -> Result<()> {
     let (row, mark) = (target.view.other_row(), request.mark);

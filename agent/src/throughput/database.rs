@@ -97,7 +97,11 @@ impl Database {
             .as_ref()
             .filter(|_| meter.rate.is_lagging)
             .map(|(message, _)| message.clone());
+        // Without a lag, prefetching cannot get ahead, and the worker seems fully occupied.
+        let proven = meter.rate.peak_rows_per_second as f64 / meter.rate.rows_per_second.max(1) as f64;
+        let is_understated = self.prefetch.is_some() && !meter.rate.is_lagging;
         is_known.then(|| ApplyRate {
+            headroom: meter.rate.headroom.map(|times| if is_understated { times.max(proven) } else { times }),
             database: self.name().to_owned(),
             streams,
             is_prefetching: self.prefetch.is_some(),

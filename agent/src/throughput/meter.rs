@@ -66,7 +66,7 @@ impl Meter {
             written_bytes_per_second: written,
             lag_bytes,
             is_lagging,
-            headroom: self.is_active().then_some(headroom.min(20.0)),
+            headroom: (is_lagging || rows >= MIN_ROWS).then_some(headroom.min(20.0)),
             catch_up_seconds: if is_lagging { catch_up } else { Some(0.0) },
             ..std::mem::take(&mut self.rate)
         };

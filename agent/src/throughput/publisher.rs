@@ -94,8 +94,10 @@ pub(crate) async fn changes<E>(
         Lsn(*from_lsn)
     );
     let mut walsender = WalSender::start(node, database, &[&create, &start]).await.with_context(context)?;
-    walsender.receive().await.with_context(context)?;
+    let messages = walsender.receive().await.with_context(context)?;
     drop(held);
+    // The loop notices a receiver that is gone.
+    let _ = sender.send(Ok(ChangeBatch { messages })).await;
     let mut ticks = interval(CONFIRM_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -166,8 +166,9 @@ impl Cluster {
         while self.sql(database, query).trim() != "t" {
             assert!(
                 Instant::now() < deadline,
-                "after a minute, still not true on {}: {query}",
-                self.node.name
+                "after a minute, still not true on {}: {query}\n{:#?}",
+                self.node.name,
+                Vec::from_iter(self.log().lines().rev().take(12))
             );
         }
     }

@@ -1,7 +1,7 @@
 //! The tables of a database are split over several subscriptions, and folded into one again.
 
 use pgleap_agent::pg::sql::{self, Session};
-use pgleap_agent::pg::subscriptions;
+use pgleap_agent::pg::{subscription_owner, subscriptions};
 use pgleap_common::stream::Stream;
 use pgleap_proto::traffic::Side;
 
@@ -16,6 +16,13 @@ const SCHEMA: &str = "CREATE TABLE parent (id serial PRIMARY KEY); CREATE TABLE 
     CREATE TABLE log (id int); ALTER TABLE child REPLICA IDENTITY FULL; ALTER TABLE log REPLICA IDENTITY FULL";
 const TABLES: [&str; 3] = ["parent", "child", "log"];
 const WRITE: &str = "INSERT INTO parent DEFAULT VALUES; INSERT INTO child (id) VALUES (lastval()); INSERT INTO log (id) VALUES (lastval())";
+
+/// The first switchover would otherwise change the reverse subscription's owner, which is DDL.
+async fn pair() -> Pair {
+let pair = pair_with(SCHEMA).await; identities(&pair);
+let session = sql::connect_any(&pair.old.node).await.unwrap();
+subscription_owner::bring_over(&pair.old.node, &session, &pair.cluster.reverse_tag).await.unwrap();
+pair }
 
 /// Gives each table a stream of its own.
 fn split(pair: &Pair, writer: Side) {
@@ -44,7 +51,8 @@ async fn hold_back(pair: &Pair, writer: Side, table: &str) -> Session {
     let session = sql::connect(&subscriber.node, "app").await.unwrap();
     session.batch_execute(&format!("BEGIN; SELECT FROM public.{table} FOR UPDATE")).await.unwrap();
     let marks = format!("SELECT sum(mark) FROM {TAG}.marker");
-    let before = subscriber.sql("app", &marks); publisher.sql("app", &format!("UPDATE {table} SET id = id"));
+    let before = subscriber.sql("app", &marks);
+    publisher.sql("app", &format!("UPDATE {table} SET id = id"));
     publisher.sql("app", WRITE);
     publisher.sql("app", &format!("UPDATE {TAG}.marker SET mark = mark + 1 WHERE side = 'old'"));
     let id = publisher.sql("app", &format!("{WRITE} RETURNING id"));
@@ -64,12 +72,11 @@ async fn fold(pair: &Pair, subscriber: Side) {
 #[test]
 fn fold_applies_each_change_once() {
     scenario("streams::fold_applies_each_change_once", async || {
-        let pair = pair_with(SCHEMA).await;
-        identities(&pair);
+        let pair = pair().await;
         for writer in [Side::Old, Side::New] {
             let subscriber = pair.server(other(writer));
             let stops = || subscriber.log().matches("until the streams have been folded").count();
-            for (slowest, statements) in TABLES.into_iter().zip([
+            for (slowest, statements) in TABLES.into_iter().rev().zip([
                 "TRUNCATE parent CASCADE",
                 "ALTER TABLE log ADD v float DEFAULT random(); UPDATE log SET v = 1; ALTER TABLE log DROP v",
                 "ALTER TABLE child RENAME TO gone; CREATE TABLE child (id int REFERENCES parent); DROP TABLE gone",
@@ -101,8 +108,7 @@ fn fold_applies_each_change_once() {
 #[test]
 fn switchover_and_resync_wait_for_the_slowest_stream() {
     scenario("streams::switchover_and_resync_wait_for_the_slowest_stream", async || {
-        let pair = pair_with(SCHEMA).await;
-        identities(&pair);
+        let pair = pair().await;
         split(&pair, Side::Old);
         let token = pair.token();
         pair.arm(&token, Side::Old).await.unwrap();

@@ -31,7 +31,7 @@ impl Api {
                 self.throughput(operation, topology.leader(operation.traffic.writer.other())).await?;
             client.apply_rates(request).await
         };
-        timeout(RPC_TIMEOUT, call)
+        timeout(RPC_TIMEOUT, Box::pin(call))
             .await
             .ok()
             .and_then(Result::ok)
@@ -79,7 +79,12 @@ impl Api {
         if seconds == 0 {
             return Vec::new();
         }
-        match timeout(Duration::from_secs(seconds.into()), futures::future::join(analyze, pages)).await {
+        match timeout(
+            Duration::from_secs(seconds.into()),
+            futures::future::join(Box::pin(analyze), Box::pin(pages)),
+        )
+        .await
+        {
             Ok((analyzed, pages)) => {
                 std::iter::once((target, analyzed)).chain(pages).filter_map(note).collect()
             }

@@ -91,13 +91,16 @@ impl Api {
             && let Some(topology) = found.plan.traffic_topology()
             && ![&topology.old, &topology.new].iter().any(|at| found.abandoned.contains(&at.host))
         {
+            // Without the boxes, a debug build overflows its stack.
             let check = async || {
-                let blockers = self.blockers(found, &topology, Source::Agents(&accept)).await;
+                let blockers = Box::pin(self.blockers(found, &topology, Source::Agents(&accept))).await;
                 refusal(&found.plan.cluster, to, &blockers, &accept)
                     .map_or_else(|| Ok(Instant::now()), |error| Err(precondition(error)))
             };
-            let prepare =
-                join(self.unmoved(&topology, to), self.prewarm(found, &topology, to, prewarm_seconds));
+            let prepare = Box::pin(join(
+                self.unmoved(&topology, to),
+                self.prewarm(found, &topology, to, prewarm_seconds),
+            ));
             let (checked, (unmoved, cold)) = try_join(check(), prepare.map(Ok)).await?;
             if checked.elapsed() > MAX_CHECK_AGE {
                 check().await?;
