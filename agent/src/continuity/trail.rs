@@ -14,6 +14,7 @@ use super::{Attachment, skips};
 use crate::error::{Result, WithContext, required};
 use crate::fence::pause_window;
 use crate::pg::sql;
+use crate::validate::sessions::lease_any;
 
 /// Interval between two checks for skipped transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -72,11 +73,12 @@ impl Trail {
             return Ok(());
         }
         self.last_round = Some(Instant::now());
-        let (session, context) = (sql::connect_any(node).await?, || "could not read the replication origins");
-        let rows = session.query(ORIGINS, &[&request.subscription]).await.with_context(context)?;
+        let (session, context) = (lease_any(node).await?, || "could not read the replication origins");
+        let rows = session.fetch(ORIGINS, &[&request.subscription]).await.with_context(context)?;
         let origins = rows.iter().map(|row| Ok((row.get(0), sql::lsn(row, "lsn")?)));
         let origins: HashMap<String, Lsn> = origins.collect::<Result<_>>()?;
-        let wal = session.query_one(WAL, &[]).await.with_context(context)?;
+        let wal = session.fetch_one(WAL, &[]).await.with_context(context)?;
+        session.release();
         let received = sql::lsn(&wal, "received")?;
         // Positions from before a failover or a switchover mean nothing now.
         self.candidate.take_if(|earlier| earlier.of != *record || origins.is_empty());

@@ -25,7 +25,6 @@ mod rewritten;
 pub(crate) mod schedulers;
 
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join3, try_join4};
@@ -141,17 +140,19 @@ pub async fn state(node: &Node) -> Result<State> {
 
 /// As [`state`], for the running server of a session.
 pub async fn state_by(session: &Session) -> Result<State> {
-    // One statement, because several tasks poll this.
-    static SQL: LazyLock<String> = LazyLock::new(|| {
-        format!(
-            "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * FROM ({}) AS s) AS server",
-            read_only::SETTINGS,
-            apply::LOADED,
-            schedulers::SCHEDULER_SETTINGS
-        )
-    });
+    Ok(state_with(session, "SELECT").await?.0)
+}
+
+/// Also returns the named columns of a query with one row. It is one statement, because several tasks poll this.
+pub(crate) async fn state_with(session: &Session, query: &str) -> Result<(State, tokio_postgres::Row)> {
+    let sql = format!(
+        "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * FROM ({}) AS s, ({query}) AS more) AS server",
+        read_only::SETTINGS,
+        apply::LOADED,
+        schedulers::SCHEDULER_SETTINGS
+    );
     let context = || "could not read the state of the fence";
-    let rows = session.fetch(&SQL, &[]).await.with_context(context)?;
+    let rows = session.fetch(&sql, &[]).await.with_context(context)?;
     let server = rows.first().ok_or_else(|| StepError::unspecified(context()))?;
     let file = HbaFile::at(server.get("file"))?;
     let content = file.content()?;
@@ -160,7 +161,7 @@ pub async fn state_by(session: &Session) -> Result<State> {
     // the file there is not affected: it reloads the configuration itself and waits for that.
     let loaded = i128::from(server.get::<_, i64>("loaded")) * 1000 + 999 >= file.put_at_ns()?;
     let (scheduler, databases) = (schedulers::of_row(server), read_only::of_rows(&rows));
-    Ok(State { content, loaded: Some(loaded), scheduler, databases: Some(databases) })
+    Ok((State { content, loaded: Some(loaded), scheduler, databases: Some(databases) }, server.clone()))
 }
 
 /// Runs once the queries that the agent needs when it applies, checks or lifts a fence.

@@ -4,7 +4,7 @@
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `state.rs`, `read.rs`, `read.sql` | the typed state of a server, and reading it from the catalogs |
+//! | `state.rs`, `read.rs`, `read*.sql` | the typed state of a server, and reading it from the catalogs |
 //! | `merge.rs`, `renames.rs`, `versions.rs`, `statements.rs` | what the subscriber has to run; no I/O |
 //! | `base.rs` | the records from which a merge starts |
 //! | `publisher.rs`, `link.rs`, `subscriber.rs` | serving a pull; pulling; applying the merge |

@@ -1,5 +1,7 @@
 //! Reads the global objects of a server, and opens sessions that may handle secrets.
 
+use std::path::Path;
+
 use pgleap_proto::node::Node;
 use tokio_postgres::types::Json;
 
@@ -39,7 +41,15 @@ pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
 pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
     let context = || format!("could not read the roles and settings of node {}", node.name);
     let mut snapshot = Snapshot { major: node.major, ..Snapshot::default() };
-    for row in session.fetch(include_str!("read.sql"), &[]).await.with_context(context)? {
+    let mut rows = session.fetch(include_str!("read.sql"), &[]).await.with_context(context)?;
+    // This makes the server parse all its configuration files, which takes as long as the rest.
+    let file = std::fs::read_to_string(Path::new(&node.data_dir).join("postgresql.auto.conf"));
+    if !file.is_ok_and(|text| {
+        text.lines().all(|line| line.is_empty() || line.starts_with('#') || line.starts_with("primary_"))
+    }) {
+        rows.extend(session.fetch(include_str!("read_system.sql"), &[]).await.with_context(context)?);
+    }
+    for row in rows {
         let Json(mut key) = row.try_get(0).with_context(context)?;
         let Json(mut value) = row.try_get(1).with_context(context)?;
         match (&mut key, &value) {

@@ -15,6 +15,8 @@ use crate::pg::shared;
 use crate::pg::{counters, sql};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_LAG_BYTES: u64 = 1 << 20;
+const MAX_LAG_MS: u64 = 3_000;
 
 pub(super) async fn watch(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
     let (mut last, mut notice) = (None, Notice::new("transaction IDs and OIDs are not kept ahead"));
@@ -33,7 +35,11 @@ async fn advance(
     let (node, cluster) =
         (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let home = globals::home(cluster.databases.iter().map(|one| one.database.as_str()));
-    let Some(home) = home.filter(|_| !pause_window::is_active(node)) else { return Ok(None) };
+    // Applying a backlog consumes most of the missing values anyway.
+    let has_backlog = monitored
+        .sample()
+        .is_some_and(|sample| sample.lag.is_ok_and(|lag| lag.bytes > MAX_LAG_BYTES && lag.ms > MAX_LAG_MS));
+    let Some(home) = home.filter(|_| !has_backlog && !pause_window::is_active(node)) else { return Ok(None) };
     let session = shared::session(node, home).await?;
     if !globals::subscribes(&session, cluster, monitored.side).await? {
         return Ok(None);

@@ -37,13 +37,16 @@ struct Watch {
     /// The connection, the result of its last merge, and when that ended.
     last: Option<(Subscriber, Report, Instant)>,
     legacy_done: HashSet<String>,
+    /// Whether the operation may have the table `shared`.
+    is_legacy: bool,
 }
 
 pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
     let cluster = node.record.cluster.clone().unwrap_or_default();
     let Some(home) = globals::home(cluster.databases.iter().map(|one| one.database.as_str())) else { return };
     let primary = node.record.node.clone().unwrap_or_default();
-    let mut watch = Watch { node: node.clone(), config, tls, last: None, legacy_done: HashSet::new() };
+    let mut watch =
+        Watch { node: node.clone(), config, tls, last: None, legacy_done: HashSet::new(), is_legacy: true };
     let (mut succeeded, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, PULL_INTERVAL)).await;
@@ -90,9 +93,14 @@ impl Watch {
     async fn pull(&mut self, home: &str) -> Result<Duration> {
         let (record, side, last) = (&self.node.record, self.node.side, self.last.take());
         let (primary, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
+        if !self.is_legacy && self.node.is_open() {
+            return Ok(PULL_INTERVAL);
+        }
         let session = shared::session(primary, home).await?;
         let subscribes = globals::subscribes(&session, cluster, side).await?;
-        match Mode::of(&session, &cluster.tag).await? {
+        let mode = Mode::of(&session, &cluster.tag).await?;
+        self.is_legacy = mode == Mode::Table;
+        match mode {
             Mode::Agents if subscribes => {}
             Mode::Table if !sql::in_recovery(&session).await? => {
                 let session = sql::connect(primary, home).await?;

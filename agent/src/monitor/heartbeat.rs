@@ -132,13 +132,9 @@ impl HeartbeatWriter {
     }
 
     async fn write(&mut self, node: &Node, tag: &str, side: Side, databases: &[String]) -> Vec<Result<()>> {
-        // Every flush wakes all WAL senders, so one follows for all databases.
-        let update = format!(
-            "{} AND set_config('synchronous_commit', 'off', true) IS NOT NULL",
-            statements::beat(tag, side.name())
-        );
-        let (sessions, update) = (&self.sessions, update.as_str());
-        let beats = databases.iter().map(|database| async move {
+        let (sessions, update) = (&self.sessions, statements::beat(tag, side.name()));
+        let unflushed = format!("{update} AND set_config('synchronous_commit', 'off', true) IS NOT NULL");
+        let beat = async |database: &String, update: &str| {
             let context =
                 || format!("could not write the marker of database \"{database}\" on node {}", node.name);
             let Some(session) = sessions.get(database) else {
@@ -149,18 +145,11 @@ impl HeartbeatWriter {
                 .with_context(context)?
                 .with_context(context)
                 .map(drop)
-        });
-        let done = join_all(beats).await;
-        if let Some(session) = databases
-            .iter()
-            .zip(&done)
-            .find(|(_, result)| result.is_ok())
-            .and_then(|(database, _)| sessions.get(database))
-        {
-            // Otherwise the WAL writer flushes a moment later.
-            let flush = session.fetch("SELECT pg_logical_emit_message(true, 'pgleap', 'heartbeat')", &[]);
-            let _ = tokio::time::timeout(STATEMENT_TIMEOUT, flush).await;
-        }
+        };
+        // Every flush wakes all WAL senders, so the last commit flushes for all databases.
+        let Some((last, others)) = databases.split_last() else { return Vec::new() };
+        let mut done = join_all(others.iter().map(|database| beat(database, &unflushed))).await;
+        done.push(beat(last, &update).await);
         for (database, result) in databases.iter().zip(&done) {
             if result.is_err() {
                 // The session may still be waiting for a response that never arrives.

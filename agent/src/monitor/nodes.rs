@@ -74,6 +74,15 @@ impl MonitoredNode {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Whether the newest sample found no fence.
+    pub(super) fn is_open(&self) -> bool {
+        self.sample
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .is_some_and(|sample| sample.fenced == Some(false) && !sample.read_only)
+    }
+
     /// Records local writes on the subscriber.
     fn set_local_writes(&self, local_rows: Vec<StrayRows>) {
         let mut known = self.local_rows.lock().unwrap_or_else(PoisonError::into_inner);
@@ -348,7 +357,9 @@ async fn watch(monitored: Arc<MonitoredNode>, primaries: Arc<Primaries>) {
         let sampled = tokio::time::timeout(SAMPLE_TIMEOUT, sampler.sample(&primaries)).await;
         match sampled {
             Ok(mut sample) => {
-                if sample.server.as_ref().is_ok_and(|server| !server.in_recovery) {
+                if sampler.is_write_owner && sample.fenced == Some(false) {
+                    workers = ApplyWatch::default();
+                } else if sample.server.as_ref().is_ok_and(|server| !server.in_recovery) {
                     match tokio::time::timeout(SAMPLE_TIMEOUT, sampler.apply(&mut workers)).await {
                         Ok(Ok(states)) => sample.apply = states,
                         Ok(Err(error)) => {

@@ -22,9 +22,7 @@ pub(super) async fn watch(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig
     };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if pause_window::is_active(&node)
-            || monitored.sample().is_some_and(|sample| sample.fenced == Some(false) && !sample.read_only)
-        {
+        if pause_window::is_active(&node) || monitored.is_open() {
             continue;
         }
         if !monitored.last_local_rows().is_empty() {

@@ -137,7 +137,6 @@ impl ApplyWatch {
         for row in &rows {
             let (oid, enabled, slot): (u32, bool, String) =
                 (row.get("oid"), row.get("enabled"), row.get("slot"));
-
             known.insert(oid);
             let counts = counts.get(&oid);
             let observation = WorkerObservation {

@@ -95,7 +95,7 @@ pub async fn find_all(session: &Session, names: &[&str]) -> Result<Vec<Slot>> {
 
 /// All logical slots.
 pub async fn logical(session: &Session) -> Result<Vec<Slot>> {
-    let rows = session.query(concat!(columns!(), " WHERE slot_type = 'logical' ORDER BY 1"), &[]).await;
+    let rows = session.fetch(concat!(columns!(), " WHERE slot_type = 'logical' ORDER BY 1"), &[]).await;
     rows.with_context(|| "could not list logical replication slots")?.iter().map(slot).collect()
 }
 

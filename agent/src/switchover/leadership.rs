@@ -7,7 +7,7 @@ use pgleap_proto::agent::{LeadershipReply, LeadershipRequest};
 use pgleap_proto::node::Node;
 
 use super::view::missing_field;
-use crate::error::{Result, WithContext};
+use crate::error::Result;
 use crate::fence::{self, Content};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::{control, sql};
@@ -48,18 +48,19 @@ async fn query_state(
     session: &sql::Session,
     mut reply: LeadershipReply,
 ) -> Result<LeadershipReply> {
-    let sql = "SELECT pg_is_in_recovery(), \
+    let sql = "SELECT pg_is_in_recovery() AS in_recovery, \
                (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text AS lsn, \
                CASE WHEN pg_is_in_recovery() THEN (SELECT timeline_id FROM pg_control_checkpoint()) \
-                    ELSE ('x' || substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8))::bit(32)::int END";
-    let context = || format!("could not check whether node {} accepts writes", node.name);
-    let row = session.fetch_one(sql, &[]).await.with_context(context)?;
+                    ELSE ('x' || substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8))::bit(32)::int END AS timeline";
+    let (state, row) = fence::state_with(session, sql).await.map_err(|error| {
+        error.context(format!("could not check whether node {} accepts writes", node.name))
+    })?;
     reply.running = true;
-    reply.in_recovery = row.get(0);
+    reply.in_recovery = row.get("in_recovery");
     reply.lsn = sql::lsn(&row, "lsn")?.0;
-    reply.timeline = u32::try_from(row.get::<_, i32>(2)).unwrap_or_default();
+    reply.timeline = u32::try_from(row.get::<_, i32>("timeline")).unwrap_or_default();
     // The node counts as open only if its client authentication file is open and its databases are, too. A
     // fence that was edited, or that the server has not loaded yet, still counts as a fence.
-    reply.fenced = fence::state_by(session).await?.keeps_writes_out();
+    reply.fenced = state.keeps_writes_out();
     Ok(reply)
 }

@@ -61,10 +61,11 @@ fn check(view: &View, database: &Database, found: Option<Slot>) -> Result<Slot> 
     Ok(slot)
 }
 
-/// The most WAL to read while the node is locked, since a switchover may wait for the lock.
-const MAX_ADVANCE_BYTES: u64 = 8 << 20;
+/// The most WAL to read while the node is locked, since a switchover may wait for the lock. Each step also reads all
+/// WAL since the slot's `restart_lsn`, so small steps could not follow a busy server.
+const MAX_ADVANCE_BYTES: u64 = 64 << 20;
 /// Longest time that a statement may run while the node is locked, including every wait in the server.
-const LOCKED_STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCKED_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of [`advance_idle`].
 #[derive(Debug, Default)]

@@ -33,7 +33,9 @@ impl Reading {
 
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    readings: VecDeque<Reading>,
+    readings: VecDeque<Reading>, lagging_rounds: usize,
+/// That of the latest long catch-up.
+past_bottleneck: Option<Bottleneck>,
     pub rate: ApplyRate,
 }
 
@@ -53,10 +55,11 @@ impl Meter {
             self.per_second(|at| at.written),
         );
         let busy = self.share(WINDOW, |wait| wait != Decoding);
-        if let Some(bottleneck) = self.bottleneck().filter(|_| is_lagging || busy >= 0.5) {
-            (self.rate.bottleneck, self.rate.hint) = (bottleneck.into(), hint(bottleneck).to_owned());
-        }
-        // The samples cannot tell smaller shares apart.
+        let current = self.bottleneck().filter(|_| is_lagging || busy >= 0.5);
+self.lagging_rounds = if is_lagging { self.lagging_rounds + 1 } else { 0 };
+if self.lagging_rounds > WINDOW && rows >= MIN_ROWS { self.past_bottleneck = current; }
+(self.rate.bottleneck, self.rate.hint) = current.or(self.past_bottleneck).map(|kind| (kind.into(), hint(kind).to_owned())).unwrap_or_default();
+// The samples cannot tell smaller shares apart.
         let headroom = if is_lagging { applied as f64 / written.max(1) as f64 } else { 1.0 / busy.max(0.05) };
         let catch_up = (applied > written).then(|| lag_bytes as f64 / (applied - written) as f64);
         self.rate = ApplyRate {
@@ -192,5 +195,9 @@ mod tests {
         );
         assert_eq!(verdict(after(0, 2, &[Decoding], reading)), (None, false, false, false), "it keeps up");
         assert_eq!(verdict(after(100, 0, &[], |_, _| ())).0, None, "it has no worker");
+for (behind, remembered) in [(10, None), (34, Some(Cpu))] {
+let caught_up = after(behind, 4, &[Cpu, Cpu, Decoding], |at, second| if second > 15 { at.sample.waits = vec![Decoding; 2] });
+assert_eq!((caught_up.rate.is_lagging, verdict(caught_up).0), (false, remembered));
+}
     }
 }

@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::error::{Result, WithContext, required};
+use crate::fence::pause_window;
 use crate::peer_client;
 use crate::pg::sql;
 use database::Database;
@@ -105,11 +106,11 @@ async fn follow(
     rates: &watch::Sender<Vec<ApplyRate>>,
 ) -> Result<()> {
     let (node, subscription) = (replication.node()?, &replication.params.subscription);
-    let (session, mut client) = (sql::connect_any(node).await?, None);
+    let mut client = None;
     let (mut is_tuned, mut settled, mut problem) = (None, Instant::now(), None);
     loop {
         let mut samples =
-            workers::sample(&session, subscription, databases.iter().any(Database::is_active)).await?;
+            workers::sample(node, subscription, databases.iter().any(Database::is_active)).await?;
         // Streams are folded without the publisher's agent, and the status reports one that is down.
         let decoding = if samples.is_empty() { None } else { replication.decoding(&mut client).await.ok() };
         let mut current = Vec::new();
@@ -119,7 +120,8 @@ async fn follow(
         let lags = current.iter().any(|rate| rate.is_lagging && rate.rows_per_second > 0);
         if is_tuned == Some(lags) {
             settled = Instant::now();
-        } else if settled.elapsed() >= SETTINGS_DELAY {
+        } else if settled.elapsed() >= SETTINGS_DELAY && !pause_window::is_active(node) {
+            let session = sql::connect_any(node).await?;
             let changed =
                 if lags { settings::apply(node, &session).await } else { settings::restore(&session).await };
             (is_tuned, settled) = (changed.is_ok().then_some(lags), Instant::now());

@@ -2,7 +2,7 @@
 //! saves the apply worker from writing dirty buffers.
 //!
 //! pgleap recognizes its entries in `postgresql.auto.conf` by their unusual values, also after a crash or in a clone.
-//! `globals/read.sql` leaves them out, so they are not replicated.
+//! `globals/read_system.sql` leaves them out, so they are not replicated.
 
 use std::path::Path;
 

@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, HashMap};
 
 use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
 use pgleap_proto::states::Bottleneck;
 use tokio::time::sleep;
 
 use super::ROUND;
 use crate::error::{Result, WithContext};
-use crate::pg::sql::{self, Session};
+use crate::fence::pause_window;
+use crate::pg::sql;
+use crate::validate::sessions::lease_any;
 
 /// In a round in which rows arrive.
 const SAMPLES: u32 = 20;
@@ -48,21 +51,24 @@ pub(super) struct Sample {
 
 /// Takes one round. Returns the samples by database.
 pub(super) async fn sample(
-    session: &Session,
+    node: &Node,
     subscription: &str,
     is_active: bool,
 ) -> Result<HashMap<String, Sample>> {
     let context = || "could not sample the apply workers";
     let mut waits = HashMap::<i32, Vec<Bottleneck>>::new();
-    if is_active {
-        for _ in 0..SAMPLES {
-            sleep(ROUND / SAMPLES).await;
-            for row in session.fetch(WAITS, &[]).await.with_context(context)? {
-                waits.entry(row.get(0)).or_default().push(classify(row.get(1), row.get(2)));
-            }
-        }
-    } else {
+    if !is_active {
         sleep(ROUND).await;
+    }
+    let session = lease_any(node).await?;
+    for _ in (0..SAMPLES).filter(|_| is_active) {
+        sleep(ROUND / SAMPLES).await;
+        if pause_window::is_active(node) {
+            continue;
+        }
+        for row in session.fetch(WAITS, &[]).await.with_context(context)? {
+            waits.entry(row.get(0)).or_default().push(classify(row.get(1), row.get(2)));
+        }
     }
     let busy = |waits: &[Bottleneck]| waits.iter().filter(|wait| **wait != Bottleneck::Decoding).count();
     let mut samples = HashMap::new();
@@ -78,6 +84,7 @@ pub(super) async fn sample(
             sample.waits = own;
         }
     }
+    session.release();
     Ok(samples)
 }
 

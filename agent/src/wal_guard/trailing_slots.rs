@@ -17,6 +17,7 @@ use crate::fence::pause_window;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
+use crate::validate::sessions::lease_any;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,13 +59,13 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     {
         return Ok(());
     }
-    let (session, has_room) = (sql::connect_any(node).await?, record.has_room_for_trailing().await);
+    let (session, has_room) = (lease_any(node).await?, record.has_room_for_trailing().await);
     let _held = fence::hold(node).await;
     // An undo and the guard change the record under the same lock.
     if load()?.as_ref() != Some(&record) {
         return Ok(());
     }
-    let server = session.query_one(SERVER, &[]).await.with_context(|| "could not count replication slots")?;
+    let server = session.fetch_one(SERVER, &[]).await.with_context(|| "could not count replication slots")?;
     let subscribes = match &traffic {
         Some(traffic) => subscribes(&session, traffic).await?,
         None => false,
@@ -112,6 +113,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             missing.push((own, original));
         }
     }
+    session.release();
     let available = server.get::<_, i64>("free") - SPARE_SLOTS;
     let shortage = missing.len() as i64 - available;
     for (created, (own, original)) in missing.into_iter().enumerate() {
@@ -145,7 +147,7 @@ pub(crate) async fn subscribes(session: &sql::Session, record: &KeepTraffic) -> 
     let sql = "SELECT bool_and(subenabled) IS TRUE AND NOT pg_is_in_recovery() FROM pg_subscription \
                JOIN pg_database d ON d.oid = subdbid WHERE subname::text = $1 AND datname::text = ANY ($2)";
     let databases = Vec::from_iter(cluster.databases.iter().map(|one| &one.database));
-    let row = session.query_one(sql, &[subscription, &databases]).await;
+    let row = session.fetch_one(sql, &[subscription, &databases]).await;
     Ok(row.with_context(|| "could not read the subscriptions")?.get(0))
 }
 

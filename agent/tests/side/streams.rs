@@ -19,10 +19,12 @@ const WRITE: &str = "INSERT INTO parent DEFAULT VALUES; INSERT INTO child (id) V
 
 /// The first switchover would otherwise change the reverse subscription's owner, which is DDL.
 async fn pair() -> Pair {
-let pair = pair_with(SCHEMA).await; identities(&pair);
-let session = sql::connect_any(&pair.old.node).await.unwrap();
-subscription_owner::bring_over(&pair.old.node, &session, &pair.cluster.reverse_tag).await.unwrap();
-pair }
+    let pair = pair_with(SCHEMA).await;
+    identities(&pair);
+    let session = sql::connect_any(&pair.old.node).await.unwrap();
+    subscription_owner::bring_over(&pair.old.node, &session, &pair.cluster.reverse_tag).await.unwrap();
+    pair
+}
 
 /// Gives each table a stream of its own.
 fn split(pair: &Pair, writer: Side) {

@@ -90,7 +90,8 @@ pub fn create_marker(schema: &str) -> Vec<String> {
         format!("CREATE SCHEMA IF NOT EXISTS {schema}"),
         format!("COMMENT ON SCHEMA {schema} IS {}", literal(MARKER_COMMENT)),
         format!(
-            "CREATE TABLE IF NOT EXISTS {schema}.marker (side text PRIMARY KEY, at timestamptz NOT NULL, mark bigint NOT NULL)"
+            "CREATE TABLE IF NOT EXISTS {schema}.marker (side text PRIMARY KEY, at timestamptz NOT NULL, mark bigint NOT NULL) \
+             WITH (autovacuum_vacuum_threshold = 1000, autovacuum_analyze_threshold = 100000)"
         ),
         format!(
             "INSERT INTO {schema}.marker VALUES ('old', now(), 0), ('new', now(), 0), ('old, heartbeats', now(), 0), \

@@ -425,6 +425,14 @@ impl Command {
     /// older version keep working until they meet a command that they do not know.
     pub fn version(&self) -> u32 {
         match self {
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
+                if plan.has_streams() =>
+            {
+                11
+            }
             Command::StartRehearsal { .. }
             | Command::ConvertRehearsal { .. }
             | Command::SlotsReleased { .. } => 8,
@@ -479,11 +487,11 @@ fn stages_pgcat_or_pgdog(step: &PlannedStep) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pgleap_proto::step::{Action, StagePooler};
-    use pgleap_proto::traffic::{PgBouncer, PgCat, Pooler};
+    use pgleap_proto::step::{Action, StagePooler, Subscribe};
+    use pgleap_proto::traffic::{PgBouncer, PgCat, Pooler, Streams};
 
     use super::*;
-    use crate::state::samples;
+    use crate::state::{Position, State, samples};
 
     #[test]
     fn only_a_plan_with_newer_poolers_needs_newer_coordinators() {
@@ -497,5 +505,29 @@ mod tests {
         };
         assert_eq!(version(pooler::Kind::Pgbouncer(PgBouncer::default())), 3);
         assert_eq!(version(pooler::Kind::Pgcat(PgCat::default())), 5);
+    }
+
+    #[test]
+    fn only_streams_need_format_9() {
+        for (streams, entry, snapshot) in
+            [(None, 3, 3), (Some(Streams { count: 2, is_automatic: false }), 11, 8)]
+        {
+            let mut step = samples::step("replicate.subscribe", "n1", "n1:1", &[]);
+            step.action =
+                Action { kind: Some(action::Kind::Subscribe(Subscribe { streams, ..Subscribe::default() })) };
+            let command = Command::StartOperation {
+                id: "c-1".into(),
+                plan: samples::plan("c", vec![step]),
+                generation: 0,
+            };
+            assert_eq!(command.version(), entry);
+            let mut state = State::default();
+            state.apply(Position { index: 1, term: 1 }, &samples::envelope(1, command)).unwrap();
+            // Earlier formats lack the field.
+            let stored =
+                String::from_utf8(state.snapshot().unwrap()).unwrap().replace(r#","streams":null"#, "");
+            assert!(stored.starts_with(&format!(r#"{{"version":{snapshot},"#)));
+            assert_eq!(State::restore(stored.as_bytes()).unwrap(), state);
+        }
     }
 }

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 7;
+const SNAPSHOT_VERSION: u32 = 8;
+/// What it writes while no active operation has several streams.
+const WITHOUT_STREAMS: u32 = 7;
 /// What it writes while the databases of no active operation have changed.
 const WITHOUT_DATABASES: u32 = 6;
 /// What it writes while no active operation has adopted a failover, except in format 6.
@@ -55,8 +57,10 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.active().any(|operation| !operation.traffic.databases.is_empty()) {
+        let version = if self.active().any(|operation| operation.plan.has_streams()) {
             SNAPSHOT_VERSION
+        } else if self.active().any(|operation| !operation.traffic.databases.is_empty()) {
+            WITHOUT_STREAMS
         } else if self.active().any(|operation| operation.traffic.adopted.is_some()) {
             WITHOUT_DATABASES
         } else if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {

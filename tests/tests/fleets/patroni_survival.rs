@@ -39,7 +39,7 @@ async fn begin(streams: u32) -> Result<Scenario> {
 
 async fn promote_after_crash(scenario: &Scenario, side: Side, rewinds: bool) -> Result<()> {
     // Without the timeout, Patroni restarts a primary that has crashed.
-    let config = json!({"primary_start_timeout": 0, "postgresql": {"use_pg_rewind": rewinds}});
+    let config = json!({"primary_start_timeout": 0, "maximum_lag_on_failover": 1 << 30, "postgresql": {"use_pg_rewind": rewinds}});
     scenario.patroni(side)?.configure(&config).await?;
     Ok(())
 }

@@ -23,7 +23,9 @@ pub async fn run() -> Result<()> {
         "% of a core: PostgreSQL",
         "agent",
     ]);
-    for release in [None, Some("d7a66c2")] {
+    for (name, release, is_started) in
+        [("current", None, true), ("d7a66c2", Some("d7a66c2"), true), ("no operation", None, false)]
+    {
         let mut options = switching::options_for(20);
         options.fleet.release = release.map(str::to_owned);
         let mut scenario = Scenario::begin(options).await?;
@@ -31,7 +33,9 @@ pub async fn run() -> Result<()> {
         for number in 1..=20 {
             primary.execute("postgres", &format!("CREATE DATABASE d{number}")).await?;
         }
-        scenario.prepare_for_switchover().await?;
+        if is_started {
+            scenario.prepare_for_switchover().await?;
+        }
         say(&format!("Measuring in {}.", scenario.fleet.base.path.display()))?;
         tokio::time::sleep(SETTLING_TIME).await;
 
@@ -51,7 +55,7 @@ pub async fn run() -> Result<()> {
         let counts = [sessions.percentile(50.0), sessions.max(), transactions / elapsed]
             .map(|count| format!("{count:.0}"));
         let shares = [0, 1].map(|at| format!("{:.1}", (after[at] - before[at]) * 100.0 / elapsed));
-        table.add_row([release.unwrap_or("current").to_owned()].into_iter().chain(counts).chain(shares));
+        table.add_row([name.to_owned()].into_iter().chain(counts).chain(shares));
         scenario.fleet.passed();
     }
     say(&table.to_string())
