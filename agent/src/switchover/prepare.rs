@@ -36,7 +36,7 @@ use crate::fence::{self, Fence, schedulers};
 use crate::globals::{self, Mode, Pass, Subscriber, legacy};
 use crate::peer_client;
 use crate::pg::sql::ident;
-use crate::pg::{ddl, relations, subscription_owner};
+use crate::pg::{ddl, relations, subscription_owner, subscriptions};
 use crate::state::fencing_tokens::FencingToken;
 use crate::wait::Wait;
 
@@ -553,11 +553,14 @@ pub(super) struct Confirmed {
 
 async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result<Confirmed> {
     let wait = Wait::of(Duration::from_millis(wait_ms));
+    let (has_streams, mut first) = (subscriptions::has_streams(target.sessions.any()?).await?, None);
     loop {
         // Without a nudge, an idle source sends nothing that could be confirmed.
         let at = confirmed(target, true).await?;
         let lag = at.current.since(at.lowest);
-        if lag <= max_lag {
+        // Streams stop at DDL until they are folded, which must not happen while clients wait.
+        let may_be_stopped = has_streams && at.lowest < *first.get_or_insert(at.current);
+        if lag <= max_lag && !may_be_stopped {
             return Ok(at);
         }
         if !wait.again().await {
@@ -569,10 +572,11 @@ async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result
                 ),
             )
             .with_detail(format!(
-                "Replication slot \"{}\" is {} of WAL behind, and the limit is {}.",
+                "Replication slot \"{}\" is {} of WAL behind, and the limit is {}.{}",
                 at.slot,
                 count(lag, "byte", "bytes"),
-                count(max_lag, "byte", "bytes")
+                count(max_lag, "byte", "bytes"),
+                if may_be_stopped { " Its streams may be waiting to be folded." } else { "" }
             ))
             .with_hint("Retry the switchover when the node has caught up."));
         }

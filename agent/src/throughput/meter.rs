@@ -33,9 +33,10 @@ impl Reading {
 
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    readings: VecDeque<Reading>, lagging_rounds: usize,
-/// That of the latest long catch-up.
-past_bottleneck: Option<Bottleneck>,
+    readings: VecDeque<Reading>,
+    lagging_rounds: usize,
+    /// That of the latest long catch-up.
+    past_bottleneck: Option<Bottleneck>,
     pub rate: ApplyRate,
 }
 
@@ -56,10 +57,15 @@ impl Meter {
         );
         let busy = self.share(WINDOW, |wait| wait != Decoding);
         let current = self.bottleneck().filter(|_| is_lagging || busy >= 0.5);
-self.lagging_rounds = if is_lagging { self.lagging_rounds + 1 } else { 0 };
-if self.lagging_rounds > WINDOW && rows >= MIN_ROWS { self.past_bottleneck = current; }
-(self.rate.bottleneck, self.rate.hint) = current.or(self.past_bottleneck).map(|kind| (kind.into(), hint(kind).to_owned())).unwrap_or_default();
-// The samples cannot tell smaller shares apart.
+        self.lagging_rounds = if is_lagging { self.lagging_rounds + 1 } else { 0 };
+        if self.lagging_rounds > WINDOW && rows >= MIN_ROWS {
+            self.past_bottleneck = current;
+        }
+        (self.rate.bottleneck, self.rate.hint) = current
+            .or(self.past_bottleneck)
+            .map(|kind| (kind.into(), hint(kind).to_owned()))
+            .unwrap_or_default();
+        // The samples cannot tell smaller shares apart.
         let headroom = if is_lagging { applied as f64 / written.max(1) as f64 } else { 1.0 / busy.max(0.05) };
         let catch_up = (applied > written).then(|| lag_bytes as f64 / (applied - written) as f64);
         self.rate = ApplyRate {
@@ -195,9 +201,13 @@ mod tests {
         );
         assert_eq!(verdict(after(0, 2, &[Decoding], reading)), (None, false, false, false), "it keeps up");
         assert_eq!(verdict(after(100, 0, &[], |_, _| ())).0, None, "it has no worker");
-for (behind, remembered) in [(10, None), (34, Some(Cpu))] {
-let caught_up = after(behind, 4, &[Cpu, Cpu, Decoding], |at, second| if second > 15 { at.sample.waits = vec![Decoding; 2] });
-assert_eq!((caught_up.rate.is_lagging, verdict(caught_up).0), (false, remembered));
-}
+        for (behind, remembered) in [(10, None), (34, Some(Cpu))] {
+            let caught_up = after(behind, 4, &[Cpu, Cpu, Decoding], |at, second| {
+                if second > 15 {
+                    at.sample.waits = vec![Decoding; 2]
+                }
+            });
+            assert_eq!((caught_up.rate.is_lagging, verdict(caught_up).0), (false, remembered));
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! The tables of a database are split over several subscriptions, and folded into one again.
 
 use pgleap_agent::pg::sql::{self, Session};
-use pgleap_agent::pg::{subscription_owner, subscriptions};
+use pgleap_agent::pg::subscriptions;
+use pgleap_common::statements::ddl::maintain;
 use pgleap_common::stream::Stream;
-use pgleap_proto::traffic::Side;
+use pgleap_proto::traffic::{ArmTargetRequest, Side};
 
 use crate::ddl::{arrived, check_same, identities, run_locally};
 use crate::handover::pair_with;
@@ -17,12 +18,9 @@ const SCHEMA: &str = "CREATE TABLE parent (id serial PRIMARY KEY); CREATE TABLE 
 const TABLES: [&str; 3] = ["parent", "child", "log"];
 const WRITE: &str = "INSERT INTO parent DEFAULT VALUES; INSERT INTO child (id) VALUES (lastval()); INSERT INTO log (id) VALUES (lastval())";
 
-/// The first switchover would otherwise change the reverse subscription's owner, which is DDL.
 async fn pair() -> Pair {
     let pair = pair_with(SCHEMA).await;
     identities(&pair);
-    let session = sql::connect_any(&pair.old.node).await.unwrap();
-    subscription_owner::bring_over(&pair.old.node, &session, &pair.cluster.reverse_tag).await.unwrap();
     pair
 }
 
@@ -31,6 +29,8 @@ fn split(pair: &Pair, writer: Side) {
     let (publisher, database) = (pair.server(writer), &pair.cluster.databases[0]);
     let slot = if writer == Side::Old { &database.forward_slot } else { &database.reverse_slot };
     let copies = "FROM pg_replication_slots WHERE slot_name ~ 'of3$'";
+    // As the monitor does. It sends the owners of new objects, which counts as DDL.
+    publisher.sql("app", &maintain(TAG, true));
     arrived(pair, writer, "before the split");
     publisher.until("app", &format!("SELECT count(*) = 0 {copies} AND active"));
     publisher.sql("app", &format!("SELECT pg_drop_replication_slot(slot_name) {copies}"));
@@ -104,6 +104,15 @@ fn fold_applies_each_change_once() {
         }
         pair.old.sql("app", WRITE);
         check_same(&pair, Side::Old, "after the rollback");
+
+        split(&pair, Side::Old);
+        let session = sql::connect(&pair.new.node, "app").await.unwrap();
+        session
+            .batch_execute(&format!("ALTER SUBSCRIPTION {TAG} REFRESH PUBLICATION WITH (copy_data = false)"))
+            .await
+            .unwrap();
+        fold(&pair, Side::New).await;
+        assert_eq!(pair.new.sql("app", &format!("SELECT {TAG}.gap() IS NOT NULL")), "t\n");
     });
 }
 
@@ -121,12 +130,9 @@ fn switchover_and_resync_wait_for_the_slowest_stream() {
             assert_eq!(pair.new.sql("app", "SELECT count(*) FROM log"), "3\n");
         };
         let release = async {
-            let sql = format!(
-                "SELECT count(*) = 2 FROM pg_replication_origin_status WHERE remote_lsn - '0/0' >= {}",
-                fenced.lsn
-            );
-            crate::support::eventually("two streams end", async || {
-                held.query_one(&sql, &[]).await.unwrap().get(0)
+            let sql = "SELECT n[1] = n[3] + 2 AND n[2] = n[1] FROM pg_seclabel, CAST(label AS int[]) AS n WHERE objoid = 0";
+            crate::support::eventually("two streams have the mark", async || {
+                held.query_one(sql, &[]).await.unwrap().get(0)
             })
             .await;
             held.batch_execute("ROLLBACK").await.unwrap();
@@ -137,6 +143,29 @@ fn switchover_and_resync_wait_for_the_slowest_stream() {
         }
         pair.old.sql("app", WRITE);
         check_same(&pair, Side::Old, "after the abort");
+
+        split(&pair, Side::Old);
+        run_locally(&pair, Side::New, "ALTER TABLE log ADD here int; ALTER TABLE log DROP here");
+        pair.old.sql("app", WRITE);
+        check_same(&pair, Side::Old, "after local DDL");
+
+        pair.old.sql("app", "ALTER TABLE child ADD v int");
+        let request = ArmTargetRequest {
+            cluster: Some(pair.cluster.clone()),
+            side: Side::New.into(),
+            sequences: pair.arm_source(&pair.token(), Side::Old).await.unwrap().sequences,
+            max_lag_bytes: 1 << 24,
+            wait_ms: 2_000,
+            ..ArmTargetRequest::default()
+        };
+        println!(
+            "{}",
+            pair.sides
+                .arm_target(pair.token(), request)
+                .await
+                .expect_err("clients would wait for stopped streams")
+        );
+        fold(&pair, Side::New).await;
 
         split(&pair, Side::Old);
         run_locally(&pair, Side::New, "DELETE FROM log");

@@ -76,8 +76,8 @@ async fn rehearsal_reports_results_and_leaves_nothing() -> Result<()> {
         "{}",
         report["switchover"]
     );
-let rates = report["status"]["apply_rates"].as_array().context("no apply rates")?;
-ensure!(rates.iter().any(|rate| rate["database"] == "shop" && rate["headroom"].is_number()), "{rates:?}");
+    let rates = report["status"]["apply_rates"].as_array().context("no apply rates")?;
+    ensure!(rates.iter().any(|rate| rate["database"] == "shop" && rate["headroom"].is_number()), "{rates:?}");
     ensure!(report["command"]["code"] == 0, "{}: {}", report["command"], ran.stderr);
     let compared = report["statements"]["statements"].as_array().context("no statements")?;
     let found =

@@ -56,11 +56,13 @@ END $$;
 -- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
 -- subscription is disabled, and has to know the tables when it is enabled.
 CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE subscription oid := {schema}.subscription();
+DECLARE
+  subscription oid := {schema}.subscription();
+  streams oid[] := ARRAY(SELECT id FROM {schema}.streams() WHERE {schema}.is_split()) || subscription;
 BEGIN
-  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = subscription;
+  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
   INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', NULL FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND subscription NOT IN (SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND NOT {schema}.is_stale(t);
+  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND NOT {schema}.is_stale(t);
 END $$;
 
 -- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.

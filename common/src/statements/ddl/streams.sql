@@ -104,9 +104,12 @@ BEGIN
   UPDATE pg_class SET relhastriggers = true WHERE oid = ANY (guarded);
 END $$;
 
--- Whether a stream other than the first has skipped a change because its row was missing.
+-- Whether a stream other than the first has skipped a change because its row was missing, or a manual REFRESH PUBLICATION has
+-- put a table into two streams.
 CREATE FUNCTION {schema}.streams_have_conflicts() RETURNS boolean LANGUAGE plpgsql {settings} AS $$
 BEGIN
+  IF EXISTS (SELECT FROM pg_subscription_rel JOIN {schema}.streams() ON id = srsubid GROUP BY srrelid
+    HAVING count(*) > 1 AND srrelid <> ALL (ARRAY['{schema}.marker', '{schema}.ddl', '{schema}.copied']::regclass[])) THEN RETURN true; END IF;
   IF current_setting('server_version_num')::int < 180000 THEN RETURN false; END IF;
   RETURN EXISTS (SELECT FROM pg_stat_subscription_stats JOIN {schema}.streams() ON id = subid WHERE number > 1 AND confl_update_missing + confl_delete_missing > 0);
 END $$;
@@ -117,6 +120,7 @@ CREATE FUNCTION {schema}.fold() RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE
   first oid;
   slowest record;
+  has_conflicts boolean;
   guarded oid[];
   previous_timeout constant text := current_setting('lock_timeout');
 BEGIN
@@ -126,6 +130,7 @@ BEGIN
   IF NOT {schema}.is_split() THEN RETURN; END IF;
   PERFORM set_config('lock_timeout', '500ms', true), {schema}.stop_streams(), set_config('lock_timeout', previous_timeout, true);
   first := {schema}.subscription();
+  has_conflicts := {schema}.streams_have_conflicts();
   SELECT * INTO STRICT slowest FROM {schema}.streams() ORDER BY origin NULLS FIRST, number LIMIT 1;
   IF slowest.origin IS NULL THEN RAISE 'stream % has lost its replication origin', slowest.number; END IF;
   WITH moved AS (DELETE FROM pg_subscription_rel USING {schema}.streams() WHERE srsubid = id RETURNING srrelid, origin)
@@ -141,8 +146,7 @@ BEGIN
   SELECT array_agg(tgrelid) INTO guarded FROM dropped;
   PERFORM {schema}.invalidate(guarded);
   DELETE FROM pg_seclabel WHERE objoid = 0 AND provider = 'pgleap streams';
-  IF {schema}.streams_have_conflicts() THEN
-    PERFORM {schema}.record_gap('a replicated change did not find its row') WHERE {schema}.is_subscriber();
-    PERFORM pg_stat_reset_subscription_stats(id) FROM {schema}.streams() WHERE number > 1;
-  END IF;
+  IF NOT has_conflicts THEN RETURN; END IF;
+  PERFORM {schema}.record_gap('a stream has skipped or repeated a change') WHERE {schema}.is_subscriber();
+  IF current_setting('server_version_num')::int >= 180000 THEN PERFORM pg_stat_reset_subscription_stats(id) FROM {schema}.streams() WHERE number > 1; END IF;
 END $$;
