@@ -106,18 +106,25 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
         make_durable(sessions.any()?, "position").await?
     };
     standbys::wait(&view, &sessions, position).await?;
-    loop {
-        let held = crate::fence::hold(node).await;
-        check_idle(&view, &sessions).await?;
-        let each = sessions.0.iter().map(|database| advance_step(&view, database, position));
-        let each = try_join_all(each).await?;
-        drop(held);
-        let all_there = each.iter().all(|(at, local_rows)| at.lsn >= position.0 || !local_rows.is_empty());
-        if all_there {
-            let (positions, local_rows): (Vec<SlotAt>, Vec<Vec<StrayRows>>) = each.into_iter().unzip();
-            return Ok(Idle { positions, local_rows: local_rows.concat() });
+    // Each database decodes all of the WAL. Together they must leave processors to the apply workers.
+    let concurrency = std::thread::available_parallelism().map_or(1, |cores| usize::from(cores).div_ceil(2));
+    let mut idle = Idle::default();
+    for databases in sessions.0.chunks(concurrency) {
+        let reached = loop {
+            let _held = crate::fence::hold(node).await;
+            check_idle(&view, &sessions).await?;
+            let each = try_join_all(databases.iter().map(|database| advance_step(&view, database, position)))
+                .await?;
+            if each.iter().all(|(at, local_rows)| at.lsn >= position.0 || !local_rows.is_empty()) {
+                break each;
+            }
+        };
+        for (at, local_rows) in reached {
+            idle.positions.push(at);
+            idle.local_rows.extend(local_rows);
         }
     }
+    Ok(idle)
 }
 
 /// Checks that this primary is a fenced subscriber, so that only replication can have written to it.
