@@ -33,7 +33,7 @@ for spec in 15 16 17 18 15-security "$@"; do
     name=${spec^^}
     if bin=$(./postgres.sh "$spec"); then
         provide "PGLEAP_PG${name/-/_}_BIN" "$bin" "$bin/postgres"
-    elif [[ $spec = 17-older || $spec = 19 ]]; then
+    elif [[ $spec =~ ^(11|12|14|17-older|19)$ ]]; then
         # No stable Debian suite has these.
         say "could not install PostgreSQL $spec: the tests that need it will be skipped"
     else
