@@ -24,6 +24,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute(".", "#[serde(default)]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
+        // Plans without it stay as earlier releases store them.
+        .field_attribute("CloneNode.neighbor", "#[serde(skip_serializing_if = \"Option::is_none\")]")
         .compile_fds(descriptors)?;
     Ok(())
 }

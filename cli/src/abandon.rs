@@ -11,7 +11,7 @@ use super::{Connection, Outcome};
 pub struct Abandon {
     /// Cluster or operation that is being cancelled or finished, or whose switchover is waiting for the host
     name: String,
-    /// Name of the permanently lost host, as in the fleet file
+    /// Name of the permanently lost host, as in the fleet file. HOST/NODE abandons only one of its nodes, during a cancel or finish
     host: String,
     /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]

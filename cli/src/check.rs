@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use futures::{StreamExt, TryStreamExt};
 use indicatif::ProgressBar;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::finding::Severity;
@@ -15,8 +16,11 @@ use super::{Connection, Failure, Outcome};
 
 #[derive(Debug, Args)]
 pub struct Check {
-    /// Cluster name in the fleet file
+    /// Cluster name in the fleet file. Or a connection string for a primary (postgresql://…), which needs no coordinator or agent
     cluster: String,
+    /// With a connection string: the major version to upgrade to
+    #[arg(long, value_name = "MAJOR", value_parser = super::values::new_major())]
+    to: Option<u32>,
     /// Skip the test restore of the schema with the new binaries, which can take minutes
     #[arg(long)]
     quick: bool,
@@ -31,13 +35,25 @@ pub struct Check {
 impl Check {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
         let request = CheckRequest { cluster: self.cluster.clone(), quick: self.quick };
-        let mut stream = connection.open().await?.check(request).await?.into_inner();
+        let mut stream = match (super::import_postgres::is_connection_string(&self.cluster), self.to) {
+            (false, None) => connection.open().await?.check(request).await?.into_inner().boxed(),
+            (true, Some(to)) => {
+                let events =
+                    super::check_server::events(&self.cluster, to).await.map_err(|error| error.diagnostic)?;
+                futures::stream::iter(events).map(Ok).boxed()
+            }
+            _ => {
+                return Err(Diagnostic::unspecified("a connection string and --to must be used together")
+                    .with_hint("For example: pgleap check postgresql://postgres@db1 --to 18")
+                    .into());
+            }
+        };
         let spinner =
             if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
         spinner.enable_steady_tick(Duration::from_millis(120));
         spinner.set_message("querying the agents");
         let (mut summary, mut fixes) = (None, FixScript::default());
-        while let Some(event) = stream.message().await? {
+        while let Some(event) = stream.try_next().await? {
             if out.json {
                 out.value(&event)?;
             }
@@ -58,7 +74,7 @@ impl Check {
         }
         spinner.finish_and_clear();
         if self.fix_sql && !out.json {
-            out.line(&fixes.script(&self.cluster))?;
+            out.line(&fixes.script(if self.to.is_some() { "the cluster" } else { &self.cluster }))?;
         }
         let summary = summary.ok_or_else(|| {
             Diagnostic::new(Code::CheckInterrupted, "the check was interrupted").with_hint("Run it again.")
@@ -75,10 +91,13 @@ impl Check {
             count(*errors, "error", "errors")
         ));
         if *errors > 0 {
-            out.notice(&format!(
-                "nothing was changed; fix the errors, then run: pgleap check {}",
-                self.cluster
-            ));
+            // A connection string may have a password.
+            let again = if self.to.is_some() {
+                " the check again".to_owned()
+            } else {
+                format!(": pgleap check {}", self.cluster)
+            };
+            out.notice(&format!("nothing was changed; fix the errors, then run{again}"));
             return Err(Failure::CheckFailed);
         }
         let plan = format!("pgleap plan {}", self.cluster);

@@ -10,6 +10,9 @@ use serde::Deserialize;
 use super::{Connection, Failure, text_file};
 use pgleap_core::fleet::nearest;
 
+/// The context that `pgleap local setup` provides. It is the default unless there is another one.
+const LOCAL: &str = "local";
+
 /// `~/.config/pgleap/config.toml`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -52,7 +55,7 @@ pub(super) fn config_dir() -> PathBuf {
     home().join(".config/pgleap")
 }
 
-fn home() -> PathBuf {
+pub(super) fn home() -> PathBuf {
     std::env::var_os("HOME").map_or_else(|| PathBuf::from("/"), PathBuf::from)
 }
 
@@ -62,7 +65,7 @@ impl Connection {
     pub(super) fn resolved(self, environment: Environment) -> Result<Connection, Failure> {
         let path = config_dir().join("config.toml");
         let text = if path.exists() { text_file::read(&path)? } else { String::new() };
-        let file = toml::from_str(&text).map_err(|error| {
+        let mut file: File = toml::from_str(&text).map_err(|error| {
             let error = error.to_string();
             Diagnostic::unspecified(format!(
                 "could not parse file \"{}\": {}",
@@ -70,6 +73,11 @@ impl Connection {
                 error.trim_end()
             ))
         })?;
+        if let Some(Connection { coordinator, tls_dir, .. }) = super::local::connection()? {
+            file.contexts.entry(LOCAL.to_owned()).or_insert(Context { coordinator, tls_dir });
+            file.context =
+                file.context.or_else(|| (!config_dir().join("tls").exists()).then(|| LOCAL.to_owned()));
+        }
         choose(self, environment, file, &home()).map_err(|error| error.context(path.display()).into())
     }
 

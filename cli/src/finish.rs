@@ -17,6 +17,12 @@ pub struct Finish {
     /// Also stop the servers of the cluster that does not accept writes; data directories are kept
     #[arg(long)]
     decommission: bool,
+    /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected
+    #[arg(long)]
+    take_port: bool,
+    /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds
+    #[arg(long)]
+    remove_old: bool,
     /// Major version to keep; required if writes never moved to the new cluster
     #[arg(long, value_name = "MAJOR")]
     stay_on: Option<u32>,
@@ -35,7 +41,18 @@ impl Finish {
         let status = client.status(request).await?.into_inner();
         let outcome = status.operations.first().map(describe_outcome).unwrap_or_default();
         if !self.yes {
-            let stop = if self.decommission { ", and its servers are stopped" } else { "" };
+            let converts = status
+                .operations
+                .iter()
+                .flat_map(|operation| &operation.steps)
+                .any(|step| step.id.starts_with("seed.borrow_member"));
+            let stop = if self.remove_old || converts {
+                " until its servers are stopped and THEIR DATA IS DELETED"
+            } else if self.decommission || self.take_port {
+                ", and its servers are stopped"
+            } else {
+                ""
+            };
             let effect = format!(
                 "{outcome} Finishing drops replication between the clusters, with its publications, slots and \
                  marker tables. The retired cluster remains fenced{stop}. Rollback will no longer be possible."
@@ -45,6 +62,8 @@ impl Finish {
         let request = FinishRequest {
             name: self.name.clone(),
             decommission: self.decommission,
+            take_port: self.take_port,
+            remove_old: self.remove_old,
             request_id: request_id(),
             stay_on: self.stay_on.unwrap_or_default(),
             accept: self.accept,

@@ -11,11 +11,11 @@ use super::Cli;
 /// The sections of `--help`, in the order of an upgrade. clap itself cannot group subcommands.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Prepare an upgrade", &["fleet", "check", "plan", "rehearse"]),
-    ("Upgrade", &["start", "switch-reads", "switchover", "reverse", "finish"]),
+    ("Upgrade", &["start", "switch-reads", "switchover", "reverse", "convert", "finish"]),
     ("Monitor", &["status", "watch", "events", "logs", "web", "audit"]),
     ("Control an operation", &["hold", "proceed", "database", "retry", "cancel", "abandon"]),
     ("Verify and troubleshoot", &["validate", "diff", "statements", "resync", "evidence", "explain"]),
-    ("Administer pgleap", &["serve", "members", "pki"]),
+    ("Administer pgleap", &["local", "serve", "members", "pki"]),
     ("Other", &["completions", "manual", "version"]),
 ];
 

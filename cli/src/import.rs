@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::output::Out;
 use super::{Failure, Outcome, import_postgres, text_file};
-use pgleap_core::patroni::{Config, ImportedCluster, Sources, discover, toml};
+use pgleap_core::patroni::{Config, ImportedCluster, SameHosts, Sources, discover, toml_with};
 
 /// Environment variable that holds the password of the REST API.
 const PASSWORD: &str = "PGLEAP_PATRONI_PASSWORD";
@@ -22,6 +22,12 @@ pub struct Import {
     /// https://db1:8008, http://[fd00::1]:8008. Without Patroni, a connection string for the primary:
     /// postgresql://postgres@db1
     source: String,
+    /// Also write a new cluster of this major version, side by side on the same hosts
+    #[arg(long, value_name = "MAJOR", value_parser = super::values::new_major())]
+    to: Option<u32>,
+    /// With --to and Patroni: borrow a standby instead, which needs no disk space for a copy
+    #[arg(long, requires = "to")]
+    borrow: bool,
 
     /// CA certificates for verifying the REST API (PEM) [default: ctl.cacert in patroni.yml, or the system
     /// CAs]
@@ -83,13 +89,23 @@ impl Import {
         }
         // A connection string may have a password.
         let source = if imported.without_patroni { "PostgreSQL" } else { &self.source };
-        out.line(toml(imported, source).trim_end())?;
+        if self.to.is_some_and(|to| to <= imported.major) {
+            return Err(Diagnostic::unspecified(format!(
+                "--to must be newer than the cluster's version {}",
+                imported.major
+            ))
+            .into());
+        }
+        if self.borrow && (imported.without_patroni || imported.members.len() < 2) {
+            return Err(Diagnostic::unspecified("--borrow requires a Patroni cluster with a standby").into());
+        }
+        let new = self.to.map(|major| SameHosts { major, borrow: self.borrow, ..SameHosts::default() });
+        out.line(toml_with(imported, source, new.as_ref()).trim_end())?;
         for note in &imported.notes {
             out.notice(&format!("note: {note}"));
         }
-        out.notice(
-            "next: review the output, add [fleet] and the new cluster, then run \"pgleap fleet apply FILE\"",
-        );
+        let missing = if new.is_some() { "the poolers" } else { "[fleet] and the new cluster" };
+        out.notice(&format!("next: review the output, add {missing}, then run \"pgleap fleet apply FILE\""));
         Ok(())
     }
 

@@ -25,6 +25,7 @@ const SERVER_INFO_SQL: &str = "SELECT json_build_object('version', current_setti
     'bin_dir', (SELECT setting FROM pg_config() WHERE name = 'BINDIR'), \
     'replication_roles', (SELECT coalesce(json_agg(rolname), '[]') FROM pg_roles \
       WHERE rolreplication AND rolcanlogin AND NOT rolsuper), \
+    'tablespaces', ARRAY(SELECT location FROM pg_tablespace, pg_tablespace_location(oid) AS location WHERE location LIKE '/%'), \
     'replicas', (SELECT coalesce(json_agg(json_build_object('name', application_name, 'address', host(client_addr), \
                                                             'user', usename) ORDER BY application_name), '[]') \
                  FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')))";
@@ -48,6 +49,8 @@ struct ServerInfo {
     #[serde(default)]
     replication_roles: Vec<String>,
     replicas: Vec<Replica>,
+    #[serde(default)]
+    tablespaces: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -59,21 +62,16 @@ struct Replica {
 
 /// Queries the primary.
 pub(super) async fn query(source: &str) -> Result<ImportedCluster, Failure> {
+    query_with(tokio::process::Command::new("psql").args(["-d", source])).await
+}
+
+/// As [`query`], with a `psql` that has its connection options.
+pub(super) async fn query_with(psql: &mut tokio::process::Command) -> Result<ImportedCluster, Failure> {
     let failed = |cause: &dyn std::fmt::Display| {
         Diagnostic::unspecified(format!("could not query PostgreSQL: {cause}"))
     };
-    let psql = tokio::process::Command::new("psql")
-        .args([
-            "-XAtqw",
-            "-v",
-            "ON_ERROR_STOP=1",
-            "-v",
-            "VERBOSITY=verbose",
-            "-c",
-            SERVER_INFO_SQL,
-            "-d",
-            source,
-        ])
+    let psql = psql
+        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=verbose", "-c", SERVER_INFO_SQL])
         .env("PGCONNECT_TIMEOUT", "10")
         .stdin(Stdio::null())
         .output();
@@ -140,6 +138,7 @@ fn describe(info: ServerInfo, here: &str) -> ImportedCluster {
         major: info.version / 10_000,
         bin_dir: info.bin_dir.unwrap_or_default(),
         superuser: info.superuser,
+        tablespaces: info.tablespaces,
         replicator: replicator.unwrap_or_default(),
         members,
         ..ImportedCluster::default()

@@ -1,15 +1,18 @@
 //! The `pgleap` command line, with one file for each subcommand.
 //!
 //! Data goes to stdout, everything else to stderr (`output`). The command line makes no decisions: every
-//! subcommand sends a request to the coordinator, except `serve`, `pki`, `explain` and `fleet import`.
+//! subcommand sends a request to the coordinator, except `serve`, `pki`, `explain`, `fleet import`,
+//! `local` and the `check` of a connection string.
 
 mod abandon;
 mod audit;
 mod cancel;
 mod check;
+mod check_server;
 mod client;
 mod completions;
 mod context;
+mod convert;
 mod database;
 mod diff;
 mod events;
@@ -21,6 +24,8 @@ mod help;
 mod hold;
 mod import;
 mod import_postgres;
+mod libpq;
+mod local;
 mod manual;
 mod members;
 mod open_files;
@@ -128,6 +133,8 @@ pub type Outcome = Result<(), Failure>;
 /// No line is longer than 80 columns, because clap would wrap it again.
 const AFTER_HELP: &str = "\
 Getting started:
+  pgleap check URI --to 18 check a server, with nothing else installed
+  pgleap local setup       set up everything for one server; for clusters:
   pgleap pki --help        create the certificates
   pgleap fleet import      describe a running cluster
   pgleap fleet apply FILE  load that description
@@ -238,6 +245,8 @@ enum Command {
     /// Rolls back a switchover. To undo the whole upgrade, use `pgleap cancel`.
     #[command(visible_alias = "rollback")]
     Reverse(switchover::Switchover),
+    /// Convert an old standby into a new one, after borrowing a member
+    Convert(convert::Convert),
     /// Finish the upgrade and drop reverse replication (irreversible)
     ///
     /// The cluster that accepts writes is kept. Rollback is impossible afterwards.
@@ -307,6 +316,9 @@ enum Command {
     Evidence(evidence::Evidence),
     /// Explain an error code, a check or a step; needs no coordinator
     Explain(explain::Explain),
+    /// Set up or remove pgleap for the one server on this host
+    #[command(subcommand)]
+    Local(local::Local),
     /// Run a coordinator
     Serve(serve::Serve),
     /// List, add or remove coordinators, or transfer leadership
@@ -363,6 +375,8 @@ async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
 async fn run(command: Command, connection: &Connection, version: &str, out: &mut Out) -> Outcome {
     match command {
         Command::Serve(args) => args.run(connection).await,
+        Command::Convert(args) => args.run(connection, out).await,
+        Command::Local(args) => args.run(out).await,
         Command::Pki(args) => args.run(out),
         Command::Fleet(args) => args.run(connection, out).await,
         Command::Check(args) => args.run(connection, out).await,

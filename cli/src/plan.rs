@@ -33,6 +33,12 @@ impl Plan {
             return Ok(out.value(&reply)?);
         }
         out.line(&render_summary(out, &reply))?;
+        if !reply.stages.is_empty() {
+            out.line(&format!("\n{:22}{:10}rollback", "stage", "standbys"))?;
+        }
+        for stage in &reply.stages {
+            out.line(&format!("{:22}{:<10}{}", stage.name, stage.standbys, stage.rollback))?;
+        }
         if self.summary {
             out.notice(&format!("next: pgleap start {0}   (for every step: pgleap plan {0})", reply.cluster));
         } else {
@@ -56,6 +62,7 @@ fn purpose(phase: &str, plan: &PlanReply) -> &'static str {
         Ok(Phase::Upgrade) => "run pg_upgrade, start the new cluster",
         Ok(Phase::Replicate) => "subscribe, catch up, compare rows",
         Ok(Phase::Route) => "prepare the switchover and reverse replication",
+        Ok(Phase::Retire) if !plan.stages.is_empty() => "convert the other members, after the switchover",
         Ok(Phase::Retire) => "stop the retired cluster (finish --decommission)",
         Err(_) => "",
     }
@@ -142,7 +149,8 @@ mod tests {
             ..PlanStep::default()
         };
         let steps = vec![step("seed", "n2", true), step("seed", "n1", true), step("retire", "o1", false)];
-        let plan = PlanReply { cluster: "ledger".into(), old_major: 15, new_major: 18, steps };
+        let plan =
+            PlanReply { stages: Vec::new(), cluster: "ledger".into(), old_major: 15, new_major: 18, steps };
         let summary = render_summary(&Out::captured(false), &plan);
         let [title, seed, retire, warning] = summary.lines().collect::<Vec<_>>()[..] else {
             panic!("{summary}")

@@ -51,6 +51,11 @@ pub(super) fn prewarm(text: &str) -> Result<u32, String> {
     }
 }
 
+/// The major version of a new cluster.
+pub(super) fn new_major() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(i64::from(pgleap_common::pg_version::PgVersion::OLDEST_TARGET.0)..=40)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

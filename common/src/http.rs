@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// Where distributions keep the CAs that they trust. Used if no other file is named.
-const SYSTEM_CAS: [&str; 3] =
+pub const SYSTEM_CAS: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 
 /// Sends the request and returns the response's status and body, of at most `max_bytes`. The caller sets the

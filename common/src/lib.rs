@@ -9,6 +9,7 @@ pub mod http;
 pub mod http_server;
 pub mod metrics;
 pub mod patroni;
+pub mod pg_version;
 pub mod quote;
 pub mod service;
 pub mod statements;

@@ -93,6 +93,8 @@ codes! {
     CheckFailoverSlots = 1028,
     CheckPoolerLogins = 1029,
     CheckThroughput = 1030,
+    CheckOldMajor = 1031,
+    CheckSameHosts = 1032,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,
@@ -443,6 +445,7 @@ codes! {
     DcsKeysRemain = 7110,
     PatroniEntriesRemain = 7111,
     NotDecommissioned = 7112,
+    MemberNotConverted = 7113,
     // Nodes that Patroni creates
     PatroniTemplateUnusable = 7201,
     PatroniSeedDirectoryNotEmpty = 7202,

@@ -27,12 +27,11 @@ impl Applications {
         primary.execute(database, TYPES).await?;
         // One transaction for each: thousands of tables in one would need more locks than there are.
         for number in 1..=tables.div_ceil(TABLES) {
-            primary
-                .execute(
-                    database,
-                    &format!("CREATE SCHEMA app{number}; SET search_path = app{number}, public; {SCHEMA}"),
-                )
-                .await?;
+            crate::harness::postgres::create_tables(
+                &primary.connect(database).await?,
+                &format!("CREATE SCHEMA app{number}; SET search_path = app{number}, public; {SCHEMA}"),
+            )
+            .await?;
         }
         applications.write(primary).await?;
         Ok(applications)
@@ -80,11 +79,11 @@ CREATE DOMAIN public.email AS text CHECK (value ~ '^[^@ ]+@[^@ ]+$');
 CREATE DOMAIN public.cents AS bigint DEFAULT 0 NOT NULL CHECK (value >= 0);
 CREATE TYPE public.address AS (street text, "zip code" text, "at" point);
 CREATE TYPE public.state AS ENUM ('new', 'it''s open', 'done');
-CREATE FUNCTION public.content() RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+CREATE FUNCTION public.content() RETURNS text LANGUAGE plpgsql SET extra_float_digits = 0 SET search_path = pg_catalog AS $$
 DECLARE one record; found text; whole text := '';
 BEGIN
     FOR one IN SELECT c.oid::regclass AS name FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE c.relkind = 'r' AND n.nspname ~ '^app[0-9]+$' ORDER BY n.nspname COLLATE "C", c.relname COLLATE "C" LOOP
+               WHERE c.relkind = 'r' AND n.nspname ~ '^app[0-9]+$' ORDER BY n.nspname, c.relname LOOP
         EXECUTE format('SELECT count(*) || '' '' || coalesce(sum(hashtextextended(t::text, 0)), 0) FROM %s t', one.name) INTO found;
         whole := whole || one.name || ' ' || found || E'\n';
     END LOOP;

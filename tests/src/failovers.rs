@@ -22,8 +22,9 @@ impl Server {
 
     /// Inserts a row that no ledger knows, and returns a query for it.
     pub async fn insert_mark(&self, database: &str) -> Result<String> {
-        let id =
-            self.value(database, "INSERT INTO load.marks VALUES (gen_random_uuid()) RETURNING id").await?;
+        let id = self
+            .value(database, "INSERT INTO load.marks VALUES (md5(random()::text)::uuid) RETURNING id")
+            .await?;
         Ok(format!("SELECT id FROM load.marks WHERE id = '{}'", id.context("no row was inserted")?))
     }
 

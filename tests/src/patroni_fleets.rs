@@ -79,6 +79,20 @@ impl Scenario {
         patroni.as_mut().with_context(|| format!("no Patroni manages the {side:?} cluster"))
     }
 
+    /// Kills a host's agent, and the Patroni daemons and servers of these nodes. The daemons must have been started by scripts.
+    pub async fn lose_host(&mut self, host: &str, nodes: &[&str]) -> Result<()> {
+        self.fleet.kill_agent(host);
+        let members = [self.patroni(Side::Old)?, self.patroni(Side::New)?]
+            .into_iter()
+            .flat_map(|patroni| &patroni.members);
+        for member in members.filter(|member| nodes.contains(&member.server.name.as_str())) {
+            let pid = std::fs::read_to_string(member.config.with_file_name("pid"))?.trim().parse()?;
+            nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL)?;
+            member.server.kill().await?;
+        }
+        Ok(())
+    }
+
     /// Starts the daemon of a member of the old cluster.
     pub fn start_member(&mut self, index: usize) -> Result<()> {
         let patroni = self.fleet.old.patroni.as_mut().context("no Patroni manages the old cluster")?;

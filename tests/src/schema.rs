@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::harness::postgres::{APP, Server, ident};
+use crate::harness::postgres::{APP, Server, create_tables, ident};
 use crate::ledger;
 
 /// Name of a database that tests quoting in SQL, in connection strings and in file names.
@@ -30,7 +30,7 @@ pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Resu
         let has: bool = client.query_one(HAS_CONTRIB, &[]).await?.get(0);
         client.batch_execute(if has { EXTENSIONS } else { WITHOUT_EXTENSIONS }).await?;
         let apart = if has { "room WITH =, during WITH &&" } else { "during WITH &&" };
-        client.batch_execute(&TABLES.replace("SPACE", &space).replace("APART", apart)).await?;
+        create_tables(&client, &TABLES.replace("SPACE", &space).replace("APART", apart)).await?;
         client.batch_execute(&FILL.replace("ROWS", &rows.to_string())).await?;
         client.batch_execute(AROUND).await?;
         ledger::create(&client, tablespace).await?;

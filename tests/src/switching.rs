@@ -302,7 +302,7 @@ pub async fn repair(server: &Server, database: &str, sql: &str) -> Result<()> {
 /// Whether a client can begin to write. Leaves nothing behind.
 pub async fn accepts_writes(way: &tokio_postgres::Config) -> bool {
     let Ok(client) = connect(way).await else { return false };
-    let sql = "BEGIN; INSERT INTO load.marks VALUES (gen_random_uuid()); ROLLBACK";
+    let sql = "BEGIN; INSERT INTO load.marks VALUES (md5(random()::text)::uuid); ROLLBACK";
     client.batch_execute(sql).await.is_ok()
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn first_missing(
            FROM pg_copy_logical_replication_slot({trailing}, ('pgleap_' || pg_backend_pid() || '_check')::name, true) AS c, \
              pg_replication_slot_advance(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
              pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', 'publication_names', {publication}) AS m), \
-         commits AS (SELECT max(lsn) FILTER (WHERE kind = 67) AS lsn FROM messages \
+         commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn FROM messages \
            LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace GROUP BY xid::text \
            HAVING bool_or(CASE WHEN nspname = {schema} THEN relname = 'ddl' AND kind = 73 \
              WHEN c.oid IS NOT NULL THEN kind IN (73, 85, 68, 84) AND nspname || '.' || relname <> ALL ({ignored}::text[]) END)) \

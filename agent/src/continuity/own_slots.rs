@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
 use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::Side;
@@ -51,7 +52,7 @@ pub async fn maintain(
             database.batch_execute(&gap).await.with_context(context)?;
         }
         slots::drop(&session, &own.slot).await?;
-        let create = statements::create_slot(&own.slot, node.major >= 17);
+        let create = statements::create_slot(&own.slot, PgVersion(node.major).has(Feature::FailoverSlots));
         database
             .batch_execute(&format!("SET statement_timeout = '20s'; {create}"))
             .await

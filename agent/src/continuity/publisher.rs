@@ -131,7 +131,7 @@ impl<'a> Publisher<'a> {
     /// Advances the slot to the slowest stream, unless one of theirs is missing.
     pub async fn follow_streams(&self, count: u32) -> Result<()> {
         let sql = format!(
-            "SELECT count(pg_replication_slot_advance(slot_name, lsn)) FROM (SELECT min(confirmed_flush_lsn) AS lsn FROM {} \
+            "SELECT count(pg_replication_slot_advance(slot_name, lsn)) FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
              HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND NOT active AND confirmed_flush_lsn < lsn",
             self.streams(),
             usable(&self.slot.slot)
@@ -195,8 +195,9 @@ impl<'a> Publisher<'a> {
 fn usable(name: &str) -> String {
     format!(
         "pg_replication_slots s WHERE slot_name = {} AND NOT temporary AND confirmed_flush_lsn IS NOT NULL \
-         AND wal_status IN ('reserved', 'extended') AND to_jsonb(s) ->> 'invalidation_reason' IS NULL",
-        literal(name)
+         AND {} IN ('reserved', 'extended') AND to_jsonb(s) ->> 'invalidation_reason' IS NULL",
+        literal(name),
+        pgleap_common::wal_status!()
     )
 }
 

@@ -31,15 +31,15 @@ const MIN_ADVANCE_BYTES: u64 = 16 << 20;
 const ORIGINS: &str = concat!(
     "SELECT ",
     unsplit!("subslotname"),
-    ", min(remote_lsn)::text AS lsn FROM pg_subscription s \
+    ", (array_agg(remote_lsn ORDER BY remote_lsn))[1]::text AS lsn FROM pg_subscription s \
     JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE subenabled AND ",
     unsplit!("subname"),
     " = $1 GROUP BY 1"
 );
 /// A standby that is disconnected is known by its slot.
 const WAL: &str = "SELECT pg_current_wal_insert_lsn()::text AS written, least(pg_current_wal_flush_lsn(), \
-    (SELECT min(flush_lsn) FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL), \
-    (SELECT min(restart_lsn) FROM pg_replication_slots WHERE slot_type = 'physical'))::text AS received";
+    (SELECT (array_agg(flush_lsn ORDER BY flush_lsn))[1] FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL), \
+    (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots WHERE slot_type = 'physical'))::text AS received";
 
 /// The subscriptions' positions at one moment.
 struct Candidate {

@@ -1,5 +1,7 @@
 //! Tests that a primary can replicate one more database.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Database, refusal, subscriber};
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql::{self, Session};
@@ -45,7 +47,8 @@ pub(super) async fn publisher(database: &Database<'_>, server: &Session) -> Resu
     let session = sql::connect(database.node(), database.name()).await?;
     let cluster = &database.view.cluster;
     let applies_as_superuser =
-        required(&required(&cluster.old_leader, "old_leader")?.node, "node")?.major < 16;
+        !PgVersion(required(&required(&cluster.old_leader, "old_leader")?.node, "node")?.major)
+            .has(Feature::ApplyAsOwner);
     let replicated = Vec::from_iter(
         cluster.databases.iter().map(|one| &one.database).filter(|name| *name != database.name()),
     );

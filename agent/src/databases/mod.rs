@@ -8,6 +8,7 @@ mod subscriber;
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::with_copies;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{DatabaseAction as Action, DatabaseRequest, ListedDatabase};
@@ -240,7 +241,7 @@ impl<'a> Database<'a> {
             node: Some(self.node().clone()),
             slots: vec![self.own.clone()],
             timeout_ms: self.request.slot_timeout_ms,
-            failover: self.node().major >= 17,
+            failover: PgVersion(self.node().major).has(Feature::FailoverSlots),
             trailing_slots: false,
         }))
         .await

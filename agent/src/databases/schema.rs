@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::SchemaReply;
@@ -81,7 +82,7 @@ async fn attempt(
         "SELECT coalesce({schema}.outlines(ARRAY(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
            WHERE CASE WHEN {schema}.logged(ARRAY[c.oid]) <> '{{}}' AND {schema}.is_replicated(nspname) THEN pg_relation_size(c.oid) > 0 END)), '[]')::text, \
          (SELECT coalesce(string_agg(format('COMMENT ON TYPE %s IS %L;', reltype::regtype, obj_description(reltype, 'pg_type')), ''), '') \
-           FROM ({}) AS replaced JOIN pg_class USING (oid))",
+           FROM ({}) AS replaced JOIN pg_class c ON c.oid = replaced.oid)",
         identity::REPLACED
     );
     let tables = session.query_one(&sql, &[]).await.with_context(context)?;
@@ -148,12 +149,15 @@ fn portable(script: &str) -> String {
 
 /// A dump describes schema `public` relative to the defaults of its version, which changed in 15.
 fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
-    match (publisher, subscriber) {
-        (..15, 15..) => "ALTER SCHEMA public OWNER TO CURRENT_USER; GRANT CREATE ON SCHEMA public TO PUBLIC;",
-        (15.., 14) => {
+    let is_restricted = |major| PgVersion(major).has(Feature::RestrictedPublicSchema);
+    match (is_restricted(publisher), is_restricted(subscriber)) {
+        (false, true) => {
+            "ALTER SCHEMA public OWNER TO CURRENT_USER; GRANT CREATE ON SCHEMA public TO PUBLIC;"
+        }
+        (true, false) if PgVersion(subscriber).has(Feature::DatabaseOwnerRole) => {
             "ALTER SCHEMA public OWNER TO pg_database_owner; REVOKE CREATE ON SCHEMA public FROM PUBLIC;"
         }
-        (15.., ..14) => "REVOKE CREATE ON SCHEMA public FROM PUBLIC;",
+        (true, false) => "REVOKE CREATE ON SCHEMA public FROM PUBLIC;",
         _ => "",
     }
 }

@@ -1,5 +1,6 @@
 //! The subscriber's part. Its copy has the subscription, or else a temporary name, so no other database is mistaken for it.
 
+use pgleap_common::pg_version::Feature;
 use pgleap_common::statements;
 use pgleap_common::unsplit;
 use pgleap_proto::step::Validate;
@@ -154,7 +155,7 @@ pub(super) async fn suspend(database: &Database<'_>, server: &Session) -> Result
 async fn disable(database: &Database<'_>, server: &Session) -> Result<Option<String>> {
     let Some(name) = find(database, server).await? else { return Ok(None) };
     let sql = "UPDATE pg_subscription SET subenabled = false FROM pg_database d \
-               WHERE d.oid = subdbid AND datname::text = $1 AND subname::text = $2";
+               WHERE d.oid = subdbid AND datname::text = $1 AND subname::text = $2 AND subenabled";
     // The monitor wakes the launcher by enabling a subscription, under this lock.
     let held = fence::hold(database.node()).await;
     server.execute(sql, &[&name, &database.view.subscription()]).await.with_context(|| database.context())?;
@@ -187,5 +188,15 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
             .await?;
         database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(&name))).await?;
     }
-    database.execute(server, &format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", ident(name))).await
+    let force = if server.version().has(Feature::ForcedDrop) {
+        "WITH (FORCE)"
+    } else {
+        let terminate = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {}",
+            sql::literal(name)
+        );
+        database.execute(server, &terminate).await?;
+        ""
+    };
+    database.execute(server, &format!("DROP DATABASE IF EXISTS {} {force}", ident(name))).await
 }

@@ -6,6 +6,7 @@
 //! | each major quotes its own keywords | `json` | `"json"` |
 //! | 17 has one more privilege | `SELECT` | `MAINTAIN, SELECT` |
 //! | a restore moves the cast of an array to its elements | `(ARRAY[a, b])::text[]` | `ARRAY[(a)::text, (b)::text]` |
+//! | 11 prints floats with fixed precision | `'0.100000001'::real` | `'0.1'::real` |
 //! | a restore flattens `AND` and `OR` | `((a AND b) AND c)` | `(a AND b AND c)` |
 //!
 //! What this module removes still counts when a definition is compared with an earlier one on the same
@@ -80,6 +81,14 @@ pub(super) fn normal(aspect: &str, text: &str) -> String {
             && name.text == "regclass"
         {
             constant.text.retain(|c| c != '"');
+        }
+    }
+    for at in 0..tokens.len() {
+        if let [constant, cast, name, ..] = &mut tokens[at..]
+            && cast.is("::")
+            && let Some(short) = shortest_float(constant.text.trim_matches('\''), &name.text)
+        {
+            constant.text = format!("'{short}'");
         }
     }
     let redundant = redundant_parentheses(&tokens);
@@ -227,6 +236,18 @@ fn redundant_parentheses(tokens: &[Token]) -> HashSet<usize> {
         }
     }
     redundant
+}
+
+/// A number as PostgreSQL prints it from version 12 on.
+fn shortest_float(text: &str, type_name: &str) -> Option<String> {
+    let (fixed, scientific, digits) = match type_name {
+        "real" => text.parse::<f32>().map(|value| (value.to_string(), format!("{value:e}"), 6)).ok()?,
+        "double" => text.parse::<f64>().map(|value| (value.to_string(), format!("{value:e}"), 15)).ok()?,
+        _ => return None,
+    };
+    let (mantissa, exponent) = scientific.split_once('e')?;
+    let exponent: i32 = exponent.parse().ok()?;
+    Some(if (-4..digits).contains(&exponent) { fixed } else { format!("{mantissa}e{exponent:+03}") })
 }
 
 #[cfg(test)]

@@ -135,13 +135,17 @@ const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coales
 
 /// Prepares the statements of [`evict`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
-    let both = futures::future::try_join(session.ready(ACTIVITY), session.ready(TERMINATE)).await;
+    let both =
+        futures::future::try_join(session.ready(&session.dialect(ACTIVITY)), session.ready(TERMINATE)).await;
     both.map(drop).with_context(|| "could not prepare to terminate client sessions")
 }
 
 /// All processes in `pg_stat_activity`, by process id.
 pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity>> {
-    let rows = session.fetch(ACTIVITY, &[]).await.with_context(|| "could not read pg_stat_activity")?;
+    let rows = session
+        .fetch(&session.dialect(ACTIVITY), &[])
+        .await
+        .with_context(|| "could not read pg_stat_activity")?;
     let read = |row: &tokio_postgres::Row| Activity {
         pid: row.get(0),
         kind: String::from_utf8_lossy(row.get(1)).into_owned(),

@@ -15,7 +15,9 @@ use crate::validate::sessions::lease_any;
 /// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
 /// A statement waits only briefly for a lock or a standby, because it is retried.
 const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
-    SET log_min_duration_statement = -1; SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0; \
+    SET log_min_duration_statement = -1; SELECT set_config(name, off, false) \
+    FROM (VALUES ('log_min_duration_sample', '-1'), ('log_transaction_sample_rate', '0')) AS s(name, off) \
+    WHERE current_setting(name, true) IS NOT NULL; \
     SET track_activities = off; SET pg_stat_statements.track = 'none'; SET pgaudit.log = 'none'; \
     SET synchronous_commit = local; SET lock_timeout = '500ms'; SET statement_timeout = '10s'";
 

@@ -1,11 +1,12 @@
 -- One row for each entry of `State`: key and value as serde reads them, and the grantors. It is one statement,
 -- so that all rows come from one snapshot of the catalogs.
 WITH roles AS (
-  SELECT * FROM pg_authid WHERE rolname !~ '^pgleap_[0-9a-f]{6}(_|$)'
+  SELECT oid, rolname, rolbypassrls, rolcanlogin, rolconnlimit, rolcreatedb, rolcreaterole, rolinherit, rolpassword, rolreplication, rolsuper, rolvaliduntil
+  FROM pg_authid WHERE rolname !~ '^pgleap_[0-9a-f]{6}(_|$)'
 ), users AS (
   SELECT * FROM roles WHERE rolname !~ '^pg_'
 ), databases AS (
-  SELECT * FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2
+  SELECT oid, datname, datacl, datconnlimit, datdba FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2
 )
 SELECT json_build_object('Role', rolname), json_build_object('Oid', oid::bigint), NULL::text[] FROM users
 

@@ -1,8 +1,9 @@
 //! The statements that give one key of the subscriber the publisher's value. Every name and value in
 //! them is quoted.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::state::{Key, Privilege, Property, RETIRED_ROLE, Snapshot, State, Value};
-use super::versions::GRANT_OPTIONS_SINCE;
 use crate::pg::setting_syntax;
 use crate::pg::sql::{ident, literal};
 use crate::upgrade::altered_settings::translated;
@@ -118,7 +119,7 @@ pub fn granted(key: &Key) -> Option<(String, String)> {
 fn grant(key: &Key, value: &Value, major: u32) -> Option<String> {
     let (what, grantee) = granted(key)?;
     let options = match value {
-        Value::Membership { admin, inherit, set } if major >= GRANT_OPTIONS_SINCE => {
+        Value::Membership { admin, inherit, set } if PgVersion(major).has(Feature::GrantOptions) => {
             format!(" WITH ADMIN {admin}, INHERIT {inherit}, SET {set}")
         }
         Value::Membership { admin: true, .. } => " WITH ADMIN OPTION".to_owned(),

@@ -3,15 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::problem::Problem;
 use super::state::{Key, Property, Snapshot, State, Value};
 
-/// The first major in which a membership has the options `INHERIT` and `SET`, and one grant for each grantor.
-pub const GRANT_OPTIONS_SINCE: u32 = 16;
-
 /// Changes the memberships to those that a server of this major gets. Returns what is lost.
 pub fn reduce(state: &mut State, major: u32) -> Vec<Problem> {
-    if major >= GRANT_OPTIONS_SINCE {
+    if PgVersion(major).has(Feature::GrantOptions) {
         return Vec::new();
     }
     let (full, mut problems) = (state.clone(), Vec::new());
@@ -48,7 +47,7 @@ pub fn wider_attributes(
     publisher: &Snapshot,
     major: u32,
 ) -> Vec<Problem> {
-    if major >= GRANT_OPTIONS_SINCE || publisher.major < GRANT_OPTIONS_SINCE {
+    if PgVersion(major).has(Feature::GrantOptions) || !PgVersion(publisher.major).has(Feature::GrantOptions) {
         return Vec::new();
     }
     let is_gained = |key: &&Key| {

@@ -93,6 +93,13 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Renames a file or a directory.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::rename(from, to)?;
+    sync_parent(to)?;
+    sync_parent(from)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

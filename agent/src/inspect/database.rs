@@ -1,9 +1,9 @@
 //! Facts about one database: its locale, and everything in it that matters for logical replication or
 //! pg_upgrade.
 
+use pgleap_common::pg_version::Feature;
 use pgleap_proto::agent::{CureFacts, DatabaseFacts, ExtensionContent, ExtensionFacts};
 use pgleap_proto::handover::MAX_UNLOGGED_BYTES;
-use pgleap_proto::node::Node;
 use pgleap_proto::step::CollationVersion;
 use pgleap_proto::traffic::ForeignServer;
 use serde_json::Value;
@@ -15,7 +15,7 @@ use crate::pg::extensions::content_of_extensions;
 use crate::pg::hazards::{
     FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
 };
-use crate::pg::sql::{self, Session};
+use crate::pg::sql::Session;
 use crate::pg::{collations, large_objects, neighbors, unlogged};
 
 /// Number of names to list for each kind of problem. The last entry counts the rest.
@@ -23,18 +23,17 @@ const MAX_LISTED: usize = 10_000;
 
 /// All databases, with the facts from the shared catalogs.
 pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
-    let version: i32 = session
-        .query_one("SELECT current_setting('server_version_num')::int", &[])
-        .await
-        .with_context(|| "could not read the server version")?
-        .get(0);
-    let actual_version =
-        if version >= 150_000 { "pg_database_collation_actual_version(d.oid)" } else { "NULL::text" };
+    let actual_version = if session.version().has(Feature::DatabaseCollations) {
+        "pg_database_collation_actual_version(d.oid)"
+    } else {
+        "NULL::text"
+    };
     // The columns differ between majors (datlocprovider and datcollversion since 15, daticulocale 15-16,
     // datlocale since 17). So the row is read as JSON, in which a missing column is simply absent.
     let statement = format!(
-        "SELECT to_jsonb(d) - 'datacl' - 'datname', pg_encoding_to_char(d.encoding)::text, \
-                coalesce(pg_database_size(d.oid), 0), {actual_version}, replace(d.datname::text, chr(92), repeat(chr(92), 2))::bytea \
+        "SELECT to_jsonb(d) - 'datacl' - 'datname' || jsonb_build_object('oid', d.oid), pg_encoding_to_char(d.encoding)::text, \
+                coalesce(CASE WHEN has_database_privilege(d.oid, 'CONNECT') THEN pg_database_size(d.oid) END, 0), \
+         {actual_version}, replace(d.datname::text, chr(92), repeat(chr(92), 2))::bytea \
          FROM pg_catalog.pg_database d ORDER BY d.datname"
     );
     let rows = session.query(&statement, &[]).await.with_context(|| "could not list databases")?;
@@ -69,8 +68,8 @@ fn from_row(row: &Row) -> DatabaseFacts {
 }
 
 /// Connects to the database and adds the facts about its content. Returns its foreign servers.
-pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<Vec<ForeignServer>> {
-    let session = sql::connect(node, &facts.name).await?;
+pub(super) async fn fill(node: &dyn super::Connect, facts: &mut DatabaseFacts) -> Result<Vec<ForeignServer>> {
+    let session = node.connect(&facts.name).await?;
     let counts = session
         .query_one(COUNTS, &[])
         .await
@@ -82,7 +81,11 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<Vec<F
     facts.large_objects = count(3);
     facts.extensions = extensions(&session).await?;
     (facts.no_replica_identity, facts.cures) = with_fixes(&session, NO_REPLICA_IDENTITY).await?;
-    let unlogged = session.query(UNLOGGED, &[]).await.with_context(|| "could not list unlogged tables")?;
+    let is_superuser = counts.get(4);
+    let unlogged = session
+        .query(&*unlogged::for_role(UNLOGGED, is_superuser), &[])
+        .await
+        .with_context(|| "could not list unlogged tables")?;
     facts.unlogged_tables = unlogged.iter().map(|row| row.get(0)).collect();
     facts.unlogged_tables_are_empty = unlogged.iter().all(|row| row.get(1));
     facts.unlogged_references = names(&session, UNLOGGED_REFERENCES).await?;
@@ -96,14 +99,14 @@ pub(super) async fn fill(node: &Node, facts: &mut DatabaseFacts) -> Result<Vec<F
     facts.event_triggers = names(&session, EVENT_TRIGGERS).await?;
     facts.collations = collations(&session).await?;
     facts.publications = names(&session, PUBLICATIONS).await?;
-    facts.refusals = refusals::find(&session, node.major).await?;
+    facts.refusals = refusals::find(&session, session.version().0).await?;
     facts.text_search_files = names(&session, TEXT_SEARCH_FILES).await?;
     facts.subscriptions = names(&session, SUBSCRIPTIONS).await?;
     let (publications, fixes) = with_fixes(&session, ALL_TABLES_PUBLICATIONS).await?;
     facts.all_tables_publications = publications;
     facts.cures.extend(fixes);
     facts.copies_large_objects = large_objects::are_within_limits(&session).await?;
-    facts.copies_unlogged_tables = unlogged::list(&session).await?.1 <= MAX_UNLOGGED_BYTES;
+    facts.copies_unlogged_tables = unlogged::list_as(&session, is_superuser).await?.1 <= MAX_UNLOGGED_BYTES;
     neighbors::foreign_servers(&session).await
 }
 
@@ -121,7 +124,7 @@ async fn collations(session: &Session) -> Result<Vec<CollationVersion>> {
 
 const COUNTS: &str = "\
 SELECT count(*) FILTER (WHERE c.relkind = 'r'), count(*) FILTER (WHERE c.relkind = 'S'),
-       count(*) FILTER (WHERE c.relkind = 'm'), (SELECT count(*) FROM pg_catalog.pg_largeobject_metadata)
+       count(*) FILTER (WHERE c.relkind = 'm'), (SELECT count(*) FROM pg_catalog.pg_largeobject_metadata), current_setting('is_superuser')::boolean
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname NOT IN ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_toast'
   AND c.relpersistence <> 't'";
@@ -143,14 +146,14 @@ const PUBLICATIONS: &str = "SELECT pubname::text FROM pg_catalog.pg_publication 
 
 /// Each with a statement that publishes the same changes of the users' present schemas or, before 15, tables.
 const ALL_TABLES_PUBLICATIONS: &str = "\
-SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L, publish_via_partition_root = %s%s);',
+SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L%s%s);',
   left(p.pubname, 56) || '_listed', CASE WHEN current_setting('server_version_num')::int >= 150000
     THEN (SELECT 'FOR TABLES IN SCHEMA ' || string_agg(quote_ident(nspname), ', ' ORDER BY nspname) FROM pg_namespace
       WHERE nspname !~ '^(pg_|pgleap_|information_schema$)')
     ELSE (SELECT 'FOR TABLE ' || string_agg(format('ONLY %I.%I', schemaname, tablename), ', ') FROM pg_publication_tables t
       WHERE t.pubname = p.pubname AND schemaname !~ '^pgleap_') END,
   concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE WHEN pubdelete THEN 'delete' END,
-    CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text,
+    CASE WHEN pubtruncate THEN 'truncate' END), CASE WHEN p.pubviaroot THEN ', publish_via_partition_root = true' END,
   CASE WHEN to_jsonb(p) ->> 'pubgencols' = 's' THEN ', publish_generated_columns = stored' END), false
 FROM pg_publication p WHERE puballtables AND pubname !~ '^pgleap_' ORDER BY 1";
 
@@ -178,9 +181,9 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
       AND a.attgenerated <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
 ORDER BY 1";
 
-/// Columns whose types pg_upgrade refuses from 13 on (pg_upgrade/check.c, `data_types_usage_checks`, and the
+/// Columns whose types pg_upgrade refuses (pg_upgrade/check.c, `data_types_usage_checks`, and the
 /// version-specific checks before 17). These are types that keep objects as their OIDs, which change, rows of
-/// catalogs, whose columns differ, and `aclitem`, whose format changed in PostgreSQL 16. Domains, arrays,
+/// catalogs, whose columns differ, and types that were removed or changed their format. Domains, arrays,
 /// rows and ranges of these types count, too.
 const REFUSED_COLUMNS: &str = "\
 WITH RECURSIVE holds (part, whole) AS MATERIALIZED (
@@ -194,7 +197,8 @@ refused AS (
   SELECT t.oid FROM pg_catalog.pg_type t JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
   WHERE n.nspname = 'pg_catalog' AND (t.typname IN
       ('regcollation', 'regconfig', 'regdictionary', 'regnamespace', 'regoper', 'regoperator', 'regproc', 'regprocedure')
-      OR t.typname = 'aclitem' AND current_setting('server_version_num')::int < 160000)
+      OR t.typname IN ('abstime', 'reltime', 'tinterval') OR t.typname = 'aclitem' AND current_setting('server_version_num')::int < 160000)
+    OR t.oid = 'information_schema.sql_identifier'::regtype AND t.typbasetype <> 'name'::regtype
     OR t.typtype = 'c' AND (t.oid < 16384 OR n.nspname = 'information_schema')
   UNION
   SELECT h.whole FROM refused r JOIN holds h ON h.part = r.oid)
@@ -217,9 +221,11 @@ WHERE a.attoptions IS NOT NULL AND a.attnum > 0 AND NOT a.attisdropped AND c.rel
   AND split_part(o, '=', 1) NOT IN ('n_distinct', 'n_distinct_inherited') ORDER BY 1";
 
 /// The first [`MAX_LISTED`] names of a query, and how many more there are.
-pub(super) async fn names(session: &Session, statement: &str) -> Result<Vec<String>> {
-    let rows =
-        session.query(statement, &[]).await.with_context(|| format!("could not run query {statement}"))?;
+pub(super) async fn names(session: &Session, statement: &'static str) -> Result<Vec<String>> {
+    let rows = session
+        .query(&*session.dialect(statement), &[])
+        .await
+        .with_context(|| format!("could not run query {statement}"))?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
     if rows.len() > MAX_LISTED {
         names.push(format!("and {} more", rows.len() - MAX_LISTED));
@@ -229,9 +235,11 @@ pub(super) async fn names(session: &Session, statement: &str) -> Result<Vec<Stri
 
 /// As [`names`], for a query whose second column is the statement that fixes the first, or NULL, and whose third
 /// column is whether that statement rewrites the table.
-async fn with_fixes(session: &Session, statement: &str) -> Result<(Vec<String>, Vec<CureFacts>)> {
-    let rows =
-        session.query(statement, &[]).await.with_context(|| format!("could not run query {statement}"))?;
+async fn with_fixes(session: &Session, statement: &'static str) -> Result<(Vec<String>, Vec<CureFacts>)> {
+    let rows = session
+        .query(&*session.dialect(statement), &[])
+        .await
+        .with_context(|| format!("could not run query {statement}"))?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
     let fixes = rows.iter().take(MAX_LISTED).filter_map(|row| {
         let statement: Option<String> = row.get(1);

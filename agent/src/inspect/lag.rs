@@ -35,10 +35,14 @@ pub async fn lag(request: &LagRequest) -> Result<LagReply> {
 async fn slots(session: &sql::Session) -> Result<Vec<SlotPosition>> {
     let rows = session
         .query(
-            "SELECT slot_name::text, coalesce(database::text, '') AS database, active, \
-                    confirmed_flush_lsn::text AS confirmed, coalesce(wal_status, '') AS wal_status \
-             FROM pg_catalog.pg_replication_slots \
-             WHERE slot_type = 'logical' AND starts_with(slot_name::text, $1) ORDER BY 2",
+            concat!(
+                "SELECT slot_name::text, coalesce(database::text, '') AS database, active, \
+                    confirmed_flush_lsn::text AS confirmed, ",
+                pgleap_common::wal_status!(),
+                " AS wal_status \
+             FROM pg_catalog.pg_replication_slots s \
+             WHERE slot_type = 'logical' AND starts_with(slot_name::text, $1) ORDER BY 2"
+            ),
             &[&PREFIX],
         )
         .await

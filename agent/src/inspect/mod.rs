@@ -37,6 +37,8 @@ use crate::monitor::reads::balancer;
 use crate::pg::{control, hba, neighbors, sql};
 use crate::pooler::{self, Ends, SessionPools};
 
+pub use server::{Connect, facts as server_facts};
+
 /// Replaces the operation's name in file names while there is no operation.
 const NO_OPERATION: &str = "check";
 

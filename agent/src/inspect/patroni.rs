@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::fence;
-use crate::patroni::{rest, source};
+use crate::patroni::{Daemon, required_standbys, rest, source};
 
 /// Queries Patroni's REST API. An error is part of the facts.
 pub async fn facts(config: &AgentConfig, node: &Node, patroni: &Patroni) -> PatroniFacts {
@@ -49,5 +49,13 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         synchronous_mode: if mode.is_null() { String::new() } else { mode.to_string() },
         hba: source(&file, &dynamic).name().to_owned(),
         puts_fence_back: true,
+        required_standbys: required_standbys(&dynamic),
+        removal_refused: Some(
+            Daemon::of(config, node, patroni)?
+                .check_removable(config)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default(),
+        ),
     })
 }

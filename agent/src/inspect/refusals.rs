@@ -15,7 +15,10 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 10] = [
+const QUERIES: [Query; 12] = [
+Query { name: "oid-tables", below: 12, sql: "SELECT oid::regclass::text FROM pg_class WHERE relhasoids AND oid >= 16384 AND relpersistence <> 't' ORDER BY 1" },
+Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+              JOIN pg_class c ON c.oid = attrelid WHERE typname IN ('cube', '_cube', 'earth') AND relkind = 'r' ORDER BY 1" },
     Query {
         name: "gin-indexes",
         below: 19,

@@ -24,8 +24,24 @@ const PARALLEL_DATABASES: usize = 4;
 /// printed.
 const SECRET_SETTINGS: [&str; 2] = ["primary_conninfo", "ssl_passphrase_command"];
 
+/// Opens sessions with a server.
+#[async_trait::async_trait]
+pub trait Connect: Sync {
+    /// Connects to one database.
+    async fn connect(&self, database: &str) -> Result<Session>;
+}
+
+#[async_trait::async_trait]
+impl Connect for Node {
+    async fn connect(&self, database: &str) -> Result<Session> {
+        crate::pg::sql::connect(self, database).await
+    }
+}
+
+/// Everything that SQL can tell. A role that is not a superuser gets only a part of the settings and sessions.
+///
 /// The databases of a standby are not inspected, because they would only repeat its primary's.
-pub(super) async fn facts(node: &Node, session: &Session, request: &NodeQuery) -> Result<ServerFacts> {
+pub async fn facts(node: &dyn Connect, session: &Session, request: &NodeQuery) -> Result<ServerFacts> {
     let mut facts = basics(session).await?;
     let counters = if request.measure_writes && !facts.in_recovery {
         Some(Counters::read(session).await?)
@@ -62,7 +78,9 @@ pub(super) async fn facts(node: &Node, session: &Session, request: &NodeQuery) -
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
     facts.databases = database::list(session).await?;
-    let mut neighbors = neighbors::of_server(session).await?;
+    let is_superuser =
+        !query(session, "SELECT WHERE current_setting('is_superuser')::boolean").await?.is_empty();
+    let mut neighbors = if is_superuser { neighbors::of_server(session).await? } else { Default::default() };
     if !request.without_contents && !facts.in_recovery {
         let inspections = facts.databases.into_iter().map(|item| with_contents(node, item));
         let servers: Vec<_>;
@@ -78,7 +96,7 @@ pub(super) async fn facts(node: &Node, session: &Session, request: &NodeQuery) -
     Ok(facts)
 }
 
-async fn with_contents(node: &Node, mut item: DatabaseFacts) -> (DatabaseFacts, Vec<ForeignServer>) {
+async fn with_contents(node: &dyn Connect, mut item: DatabaseFacts) -> (DatabaseFacts, Vec<ForeignServer>) {
     if item.allow_connections {
         match database::fill(node, &mut item).await {
             Ok(servers) => return (item, servers),
@@ -128,7 +146,7 @@ SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery(
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
        (SELECT count(*) FROM pg_stat_replication)::int AS senders,
        (SELECT count(*) FROM pg_replication_origin)::int AS origins,
-       coalesce(current_setting('primary_conninfo', true), '') ~ '(^|\\s)dbname\\s*=' AS names_database,
+       coalesce((SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'), '') ~ '(^|\\s)dbname\\s*=' AS names_database,
        (SELECT CASE WHEN r.oid = 10 AND r.rolsuper THEN ''
                     WHEN r.oid <> 10 THEN r.rolname || ' is not the role that initdb created (OID 10)'
                     ELSE r.rolname || ' is not a superuser' END
@@ -219,7 +237,7 @@ fn transaction(row: &Row) -> TransactionFacts {
 }
 
 const TABLESPACES: &str = "\
-SELECT spcname::text, oid, pg_tablespace_location(oid), coalesce(pg_tablespace_size(oid), 0)
+SELECT spcname::text, oid, pg_tablespace_location(oid), coalesce(CASE WHEN has_tablespace_privilege(oid, 'CREATE') THEN pg_tablespace_size(oid) END, 0)
 FROM pg_catalog.pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global') ORDER BY 1";
 
 fn tablespace(row: &Row) -> TablespaceFacts {
@@ -235,7 +253,7 @@ const STANDBYS: &str = "\
 SELECT application_name, coalesce(client_addr::text, ''), state, sync_state,
        coalesce(greatest((CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
                                ELSE pg_current_wal_lsn() END) - replay_lsn, 0), 0)::bigint
-FROM pg_catalog.pg_stat_replication ORDER BY 1";
+FROM pg_catalog.pg_stat_replication WHERE state IS NOT NULL ORDER BY 1";
 
 fn standby(row: &Row) -> StandbyFacts {
     StandbyFacts {

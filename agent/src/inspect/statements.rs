@@ -141,8 +141,9 @@ async fn statistics(node: &Node) -> Result<Option<Statistics>> {
 /// The statements of all clients, with what is added to the end of the query.
 async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatement>> {
     let sql = format!(
-        "SELECT d.datname::text, r.rolname::text, s.query, s.calls::float8, s.mean_exec_time::float8 \
-         FROM {}.pg_stat_statements s JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.userid \
+        "SELECT d.datname::text, r.rolname::text, s.query, s.calls::float8, mean_ms \
+         FROM {}.pg_stat_statements s JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.userid, \
+           float8(coalesce(to_jsonb(s) -> 'mean_exec_time', to_jsonb(s) -> 'mean_time')) AS mean_ms \
          WHERE s.query ~* {} AND d.datallowconn {end}",
         ident(&statistics.schema),
         literal(PLANNED)
@@ -160,7 +161,7 @@ async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatemen
 
 async fn top(statistics: &Statistics, most: u32) -> Result<Vec<PlannedStatement>> {
     // Statements about the catalogs come from tools.
-    let end = format!("AND s.query !~* 'pg_catalog|pg_stat' ORDER BY s.total_exec_time DESC LIMIT {most}");
+    let end = format!("AND s.query !~* 'pg_catalog|pg_stat' ORDER BY s.calls * mean_ms DESC LIMIT {most}");
     query(statistics, &end).await
 }
 
@@ -182,9 +183,10 @@ async fn plan(
     number: usize,
 ) -> std::result::Result<String, tokio_postgres::Error> {
     let create = format!(
-        "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; SET LOCAL plan_cache_mode = force_generic_plan; \
+        "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; {}; \
          CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
          AS {}; ALTER FUNCTION pg_temp.pgleap_plan(text, text, text) OWNER TO {}",
+        session.dialect("SET LOCAL plan_cache_mode = force_generic_plan"),
         literal(PLAN),
         ident(&statement.role)
     );

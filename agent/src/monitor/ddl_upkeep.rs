@@ -144,7 +144,7 @@ impl Upkeep {
         if !self.listed.contains_key(database) {
             let list = statements::list_previous([&self.cluster.tag, &self.cluster.reverse_tag]);
             session.batch_execute(&list).await.with_context(context)?;
-            let next = session.query_one("SELECT xid(pg_current_xact_id())::text", &[]).await;
+            let next = session.query_one("SELECT (txid_current() & 4294967295)::text", &[]).await;
             self.listed.insert(database.to_owned(), next.with_context(context)?.get(0));
         }
         let (horizon, wait) = (self.listed.get(database), Wait::of(UPKEEP_INTERVAL));

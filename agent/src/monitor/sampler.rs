@@ -74,18 +74,22 @@ const SERVER: &str = "SELECT pg_is_in_recovery() AS in_recovery, \
 /// Also works on physical replicas: they replay the catalogs and the progress of the origins
 /// (`xact_redo_commit` advances the origin).
 const SUBSCRIPTIONS: &str = "SELECT d.datname::text AS database, s.subname::text AS name, s.subenabled AS enabled, \
-    least(o.remote_lsn, (SELECT min(remote_lsn) FROM pg_subscription stream JOIN pg_replication_origin_status ON external_id = 'pg_' || stream.oid \
+    least(o.remote_lsn, (SELECT (array_agg(remote_lsn ORDER BY remote_lsn))[1] FROM pg_subscription stream JOIN pg_replication_origin_status ON external_id = 'pg_' || stream.oid \
       WHERE s.subslotname LIKE '%of_' AND subdbid = d.oid AND subowner = s.subowner AND subenabled))::text AS remote, s.oid IN (SELECT subid FROM pg_stat_subscription w WHERE w.pid IS NOT NULL \
       AND w.received_lsn > '0/0') AS receiving \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
     WHERE s.subname::text = ANY ($1) ORDER BY 1";
 /// Columns that came with 16 and 17 are read from the row as JSON.
-const SLOTS: &str = "SELECT database::text AS database, slot_name::text AS slot, confirmed_flush_lsn::text AS confirmed, temporary, \
+const SLOTS: &str = concat!(
+    "SELECT database::text AS database, slot_name::text AS slot, confirmed_flush_lsn::text AS confirmed, temporary, \
     coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover, coalesce((to_jsonb(s) ->> 'synced')::boolean, false) AS synced, \
-    (coalesce(wal_status, '') IN ('lost', 'unreserved', '') OR coalesce((to_jsonb(s) ->> 'conflicting')::boolean, false) \
+    (",
+    pgleap_common::wal_status!(),
+    " IN ('lost', 'unreserved', '') OR coalesce((to_jsonb(s) ->> 'conflicting')::boolean, false) \
      OR to_jsonb(s) ->> 'invalidation_reason' IS NOT NULL) AS lost \
-    FROM pg_replication_slots s WHERE slot_name::text = ANY ($1) AND slot_type = 'logical' ORDER BY 1";
+    FROM pg_replication_slots s WHERE slot_name::text = ANY ($1) AND slot_type = 'logical' ORDER BY 1"
+);
 
 const DELAYED: &str = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN NULL \
     WHEN pg_is_wal_replay_paused() THEN 'has WAL replay paused; run SELECT pg_wal_replay_resume() on it to resume' \

@@ -37,9 +37,9 @@ const DYNAMIC_CONFIG_CACHE: &str = "patroni.dynamic.json";
 
 /// The Patroni of one node.
 pub struct Daemon<'n> {
-    node: &'n Node,
-    patroni: Patroni,
-    own: PatroniConfig,
+    pub(super) node: &'n Node,
+    pub(super) patroni: Patroni,
+    pub(super) own: PatroniConfig,
     rest: Rest,
     /// The section of `agent.toml` with its commands.
     section: &'static str,
@@ -237,7 +237,7 @@ impl<'n> Daemon<'n> {
     }
 
     /// Has Patroni restart the server. Returns `false` if Patroni is busy with another restart.
-    async fn restart(&self) -> Result<bool> {
+    pub(super) async fn restart(&self) -> Result<bool> {
         match self.rest.change(pgleap_common::patroni::POST, "/restart", &json!({})).await {
             // Patroni answers after the restart, which may take longer than the time limit of a request.
             Ok(_) | Err(RestError::Unreachable { .. }) => Ok(true),

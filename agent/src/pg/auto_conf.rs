@@ -10,31 +10,42 @@ use crate::error::{Result, WithContext};
 /// Sets settings, or removes them (`None`). Keeps everything else and the order. The file is on disk when
 /// this function returns.
 pub fn edit(data_dir: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
-    let path = data_dir.join("postgresql.auto.conf");
-    let old = match std::fs::read_to_string(&path) {
+    edit_file(&data_dir.join("postgresql.auto.conf"), changes)
+}
+
+/// As [`edit`], for any file of settings.
+pub fn edit_file(path: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
+    let old = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
         Err(e) => return Err(e).with_context(|| format!("could not read file \"{}\"", path.display())),
     };
     let new = edited(&old, changes);
-    crate::host::durable::rewrite(&path, new.as_bytes())
+    crate::host::durable::rewrite(path, new.as_bytes())
         .with_context(|| format!("could not write file \"{}\"", path.display()))
 }
 
 fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
-    let name_of = |line: &str| line.split(['=', ' ', '\t']).next().unwrap_or_default().to_ascii_lowercase();
     let mut lines: Vec<String> = old
         .lines()
-        .filter(|line| !changes.iter().any(|(name, _)| name_of(line.trim_start()) == *name))
+        .filter(|line| !changes.iter().any(|(name, _)| name_of(line) == *name))
         .map(str::to_owned)
         .collect();
     for (name, value) in changes {
         if let Some(value) = value {
-            lines.push(format!("{name} = '{}'", value.replace('\\', "\\\\").replace('\'', "''")));
+            lines.push(line(name, value));
         }
     }
     lines.push(String::new());
     lines.join("\n")
+}
+
+pub(super) fn name_of(line: &str) -> String {
+    line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default().to_ascii_lowercase()
+}
+
+pub(super) fn line(name: &str, value: &str) -> String {
+    format!("{name} = '{}'", value.replace('\\', "\\\\").replace('\'', "''"))
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //!
 //! `C`, `POSIX` and collations that sort like them have no version, and are the same everywhere.
 
+use pgleap_common::pg_version::Feature;
+
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
@@ -44,11 +46,9 @@ const USED: &str =
 
 async fn find(session: &Session, condition: &str) -> Result<Vec<Collation>> {
     let context = || "could not read the collation versions";
-    let version = session.query_one("SELECT current_setting('server_version_num')::int", &[]).await;
-    let version: i32 = version.with_context(context)?.get(0);
     // Databases record a version since 15. Before, libc is their only provider. 13 does not return the
     // version of the default collation, so the query takes that of another collation with the same locale.
-    let (provider, recorded, actual) = if version >= 150_000 {
+    let (provider, recorded, actual) = if session.version().has(Feature::DatabaseCollations) {
         ("d.datlocprovider", "d.datcollversion", "pg_database_collation_actual_version(d.oid)")
     } else {
         (

@@ -2,6 +2,7 @@
 //! objects, so the subscriber's counters must not be behind the publisher's when it takes over. They can be advanced
 //! only by consuming values.
 
+use pgleap_common::pg_version::Feature;
 use pgleap_proto::agent::Counters;
 use tokio_postgres::Row;
 
@@ -14,21 +15,26 @@ const MIN_LEAD: u32 = 10_000;
 const MAX_STEP: u32 = 100_000;
 
 /// Consumes one OID. All catalogs share the counter, and no maintenance locks this one for long.
-macro_rules! next_oid {
-    () => {
-        "pg_catalog.pg_nextoid('pg_catalog.pg_am', 'oid', 'pg_catalog.pg_am_oid_index')"
-    };
-}
-
-const READ: &str = concat!(
-    "SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint, ",
-    next_oid!(),
-    " WHERE NOT pg_catalog.pg_is_in_recovery()"
-);
+const NEXT_OID: &str = "pg_catalog.pg_nextoid('pg_catalog.pg_am', 'oid', 'pg_catalog.pg_am_oid_index')";
+/// The same without `pg_nextoid`. The transaction has to be rolled back.
+const NEXT_OID_BY_WRITING: &str = "pg_catalog.lo_create(0)";
 
 /// `None`: the server is a standby.
 pub async fn read(session: &Session) -> Result<Option<Counters>> {
-    let rows = session.fetch(READ, &[]).await.with_context(|| "could not read the next transaction ID")?;
+    let context = || "could not read the next transaction ID";
+    let oid = if session.version().has(Feature::OidColumns) {
+        NEXT_OID
+    } else {
+        let consume = format!(
+            "DO $$ DECLARE id oid; BEGIN IF pg_is_in_recovery() THEN RETURN; END IF; id := {NEXT_OID_BY_WRITING}; \
+             ROLLBACK; PERFORM set_config('pgleap.oid', id::text, false); END $$"
+        );
+        session.batch_execute(&consume).await.with_context(context)?;
+        "current_setting('pgleap.oid', true)::oid"
+    };
+    let sql =
+        format!("SELECT txid_snapshot_xmax(txid_current_snapshot()), {oid} WHERE NOT pg_is_in_recovery()");
+    let rows = session.fetch(&sql, &[]).await.with_context(context)?;
     let counters = |row: &Row| Counters { xid: row.get::<_, i64>(0).unsigned_abs(), oid: row.get(1) };
     Ok(rows.first().map(counters))
 }
@@ -66,9 +72,9 @@ pub async fn advance(session: &Session, own: Counters, goal: Counters) -> Result
     let xid = goal.xid.min(own.xid + u64::from(MAX_STEP));
     let oids = oid_deficit(own.oid, goal.oid).min(MAX_STEP);
     let consume = format!(
-        "DO $$ BEGIN PERFORM {} FROM pg_catalog.generate_series(1, {oids}); \
-         WHILE pg_catalog.pg_current_xact_id() < '{xid}' LOOP ROLLBACK; END LOOP; END $$",
-        next_oid!()
+        "DO $$ BEGIN PERFORM {} FROM pg_catalog.generate_series(1, {oids}); ROLLBACK; \
+         WHILE pg_catalog.txid_current() < '{xid}' LOOP ROLLBACK; END LOOP; END $$",
+        if session.version().has(Feature::OidColumns) { NEXT_OID } else { NEXT_OID_BY_WRITING }
     );
     session.batch_execute(&consume).await.with_context(|| "could not advance the next transaction ID")?;
     of_primary(session).await

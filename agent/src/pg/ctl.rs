@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 
 use super::log_target::{self, LogTarget};
@@ -118,26 +119,33 @@ impl PgCtl {
 
     async fn start_within(&self, seconds: &str, settings: &[(&str, &str)], log: LogTarget) -> Result<()> {
         log.prepare().with_context(|| format!("could not create log file \"{}\"", log.file.display()))?;
-        let mut options = String::new();
+        let mut options = Vec::new();
         if !self.node.config_file.is_empty() {
-            options.push_str(&format!("-c config_file={} ", shell_quoted(&self.node.config_file)));
+            options.push(format!("config_file={}", self.node.config_file));
         }
-        for (name, value) in settings {
-            options.push_str(&format!("-c {name}={} ", shell_quoted(value)));
+        for (name, value) in super::recovery_conf::set_overrides(&self.node, settings)? {
+            options.push(format!("{name}={value}"));
         }
         for (name, value) in log.settings(&self.node, settings).await {
-            options.push_str(&format!("-c {name}={} ", shell_quoted(value)));
+            options.push(format!("{name}={value}"));
         }
         // Comes last, and only raises settings for which the caller has no higher value.
         for (name, value) in primary_limits::missing(&self.node).await? {
             let requested =
                 settings.iter().find(|(key, _)| *key == name).and_then(|(_, text)| text.parse().ok());
             if requested.is_none_or(|requested: u64| requested < value) {
-                options.push_str(&format!("-c {name}={value} "));
+                options.push(format!("{name}={value}"));
             }
         }
         let file = log.file.to_string_lossy().into_owned();
-        let start = self.ctl("start").args(["-w", "-s", "-t", seconds, "-l", &file, "-o", &options]);
+        let mut start = self.ctl("start").args(["-w", "-s", "-t", seconds, "-l", &file]);
+        for (at, option) in options.iter().enumerate() {
+            start = if PgVersion(self.node.major).has(Feature::LongOptions) {
+                start.args(["-o", &format!("-c {}", shell_quoted(option))])
+            } else {
+                start.env(format!("O{at}"), option).args(["-o", &format!("-c \"$O{at}\"")])
+            };
+        }
         let server_log = ServerLog::of_start(&self.node, log.file.clone());
         start.launch().await.map_err(|error| {
             if error.is(Code::SystemdStartFailed) {

@@ -1,6 +1,8 @@
 //! Objects that stop replication or make it write other rows. `check` looks for them before `start`, and the
 //! subscriber's agent after each DDL statement.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::sql::Session;
 use crate::error::{Result, WithContext};
 
@@ -21,13 +23,13 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     let kinds = [
         (true, NO_REPLICA_IDENTITY, "an UPDATE or DELETE will stop replication", "add a primary key"),
         (
-            major >= 16,
+            PgVersion(major).has(Feature::ApplyAsOwner),
             FORCED_ROW_SECURITY,
             "forced row-level security will stop replication",
             "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished",
         ),
         (
-            major >= 16,
+            PgVersion(major).has(Feature::ApplyAsOwner),
             OWNERS_WITHOUT_PRIVILEGES,
             "a change for which the table's owner lacks the privilege will stop replication",
             "GRANT ALL ON TABLE … TO the owner until the operation is finished",
@@ -59,8 +61,10 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     ];
     let mut hazards = Vec::new();
     for (_, query, effect, fix) in kinds.into_iter().filter(|(applies, ..)| *applies) {
-        let rows =
-            session.query(query, &[]).await.with_context(|| "could not check for replication hazards")?;
+        let rows = session
+            .query(&*session.dialect(query), &[])
+            .await
+            .with_context(|| "could not check for replication hazards")?;
         let objects = rows.iter().map(|row| row.get::<_, &str>(0));
         let objects = objects.filter(|object| !object.starts_with("pgleap_")).take(MAX_REPORTED);
         hazards.extend(

@@ -48,7 +48,7 @@ pub async fn keep(
     report: &Reporter,
 ) -> Result<()> {
     if !is_kept(session, publication).await? {
-        let statements = identity::create(publication).join(";\n");
+        let statements = identity::create(session.version(), publication).join(";\n");
         let created = session.batch_execute(&format!("BEGIN;\n{statements};\nCOMMIT")).await;
         if created.is_err() {
             let _ = session.batch_execute("ROLLBACK").await;
@@ -60,8 +60,10 @@ pub async fn keep(
     wait_for_older_changes(session, database, limit, report).await?;
     let context =
         || format!("could not list the tables without a usable replica identity in database \"{database}\"");
-    let sql =
-        format!("SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u ORDER BY 2", identity::UNUSABLE);
+    let sql = format!(
+        "SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u ORDER BY 2",
+        session.dialect(identity::UNUSABLE)
+    );
     let rows = session.query(&sql, &[]).await.with_context(context)?;
     let replace = identity::replace(publication);
     for row in &rows {

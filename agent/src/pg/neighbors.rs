@@ -124,7 +124,8 @@ const RECEIVERS: &str = "SELECT r.application_name, coalesce(host(r.client_addr)
     JOIN pg_stat_activity a USING (pid) WHERE a.datid IS NULL AND r.state IN ('catchup', 'streaming') ORDER BY 1, 2";
 
 const RECEIVER_NAME: &str = r"SELECT CASE WHEN NOT pg_is_in_recovery() THEN '' ELSE coalesce(
-  btrim(substring(current_setting('primary_conninfo') FROM $$.*\mapplication_name\s*=\s*('[^']*'|[^\s&]+)$$), ''''),
+  btrim(substring(coalesce(current_setting('primary_conninfo', true), (SELECT conninfo FROM pg_stat_wal_receiver))
+    FROM $$.*\mapplication_name\s*=\s*('[^']*'|[^\s&]+)$$), ''''),
   nullif(current_setting('cluster_name'), ''), 'walreceiver')::name::text END";
 
 /// Everything except the foreign servers, which belong to the databases.

@@ -11,6 +11,7 @@ use pgleap_proto::node::{Conninfo, Node};
 
 use super::{program, settings, upstream};
 use crate::error::Result;
+use crate::pg::standby;
 
 /// The settings, each with the label of the primary's value in `pg_controldata` (xlogrecovery.c,
 /// `CheckRequiredParameterValues`).
@@ -25,7 +26,7 @@ const LIMITS: [(&str, &str); 5] = [
 /// The settings of a stopped standby that are too low, with the primary's values. Empty for any other server.
 /// Also empty if the configuration cannot be read; the start then reports why.
 pub async fn missing(node: &Node) -> Result<Vec<(&'static str, u64)>> {
-    if !Path::new(&node.data_dir).join("standby.signal").exists() {
+    if !standby::is_configured(Path::new(&node.data_dir)) {
         return Ok(Vec::new());
     }
     let printed = program(node, "pg_controldata").args(["-D", &node.data_dir]).run().await?.stdout;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_common::{stream, unsplit};
 use pgleap_proto::Lsn;
@@ -57,10 +58,10 @@ impl Slot {
 // Columns that came with 17 are read from the row as JSON.
 macro_rules! columns {
     () => {
-        "SELECT slot_name::text, slot_type, coalesce(plugin, '') , coalesce(database::text, ''), temporary, \
-     active_pid, restart_lsn::text, confirmed_flush_lsn::text, coalesce(wal_status, ''), \
+        concat!("SELECT slot_name::text, slot_type, coalesce(plugin, '') , coalesce(database::text, ''), temporary, \
+     active_pid, restart_lsn::text, confirmed_flush_lsn::text, ", pgleap_common::wal_status!(), ", \
      coalesce((to_jsonb(s) ->> 'failover')::boolean, false), coalesce((to_jsonb(s) ->> 'synced')::boolean, false) \
-     FROM pg_replication_slots s"
+     FROM pg_replication_slots s")
     };
 }
 
@@ -182,4 +183,12 @@ async fn drop_one(session: &Session, name: &str) -> Result<()> {
 fn is_race(error: &tokio_postgres::Error) -> bool {
     use tokio_postgres::error::SqlState;
     error.code().is_some_and(|code| *code == SqlState::OBJECT_IN_USE || *code == SqlState::UNDEFINED_OBJECT)
+}
+
+/// Fails if the node's version cannot copy slots.
+pub fn check_copies(node: &pgleap_proto::node::Node) -> Result<()> {
+    if PgVersion(node.major).has(Feature::SlotCopies) {
+        return Ok(());
+    }
+    Err(StepError::unspecified(format!("PostgreSQL {} cannot copy replication slots", node.major)))
 }

@@ -1,12 +1,14 @@
 //! SQL over the node's own unix socket, as its superuser. No credentials leave the host, because none are
 //! needed.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::ops::Deref;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 pub use pgleap_common::quote::{ident, literal};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -31,9 +33,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Terminates these processes. Prepare the statement first: see [`Session::fetch`].
 pub const TERMINATE: &str = "SELECT pg_terminate_backend(pid) FROM unnest($1::int[]) AS t(pid)";
 
-/// All settings that change how values are printed and read (all majors from 13).
+/// All settings that change how values are printed and read.
 pub const PRINTED_ALIKE: &str = "SET DateStyle = 'ISO, YMD'; SET IntervalStyle = 'postgres'; SET TimeZone = 'UTC'; \
-    SET extra_float_digits = 1; SET bytea_output = 'hex'; SET lc_monetary = 'C'; SET xmloption = 'content'";
+    SET extra_float_digits = 3; SET bytea_output = 'hex'; SET lc_monetary = 'C'; SET xmloption = 'content'";
 
 /// A connection. When it is dropped, it closes properly, so that the server does not log a lost client.
 pub struct Session {
@@ -42,9 +44,31 @@ pub struct Session {
     client: Client,
     _closed: DropGuard,
     prepared: Mutex<HashMap<String, Statement>>,
+    version: PgVersion,
 }
 
 impl Session {
+    /// Wraps a new connection. The caller has to make its `search_path` safe.
+    pub fn new(
+        client: Client,
+        connection: impl Future<Output = std::result::Result<(), tokio_postgres::Error>> + Send + 'static,
+        version: PgVersion,
+    ) -> Session {
+        let closed = CancellationToken::new();
+        tokio::spawn(drive(connection, closed.clone()));
+        Session { client, _closed: closed.drop_guard(), prepared: Mutex::default(), version }
+    }
+
+    /// The server's major version.
+    pub fn version(&self) -> PgVersion {
+        self.version
+    }
+
+    /// See [`PgVersion::sql`].
+    pub fn dialect(&self, template: &'static str) -> Cow<'static, str> {
+        self.version.sql(template)
+    }
+
     /// Prepares a statement, once in this session.
     pub async fn ready(&self, sql: &str) -> std::result::Result<Statement, tokio_postgres::Error> {
         let known = self.prepared.lock().unwrap_or_else(PoisonError::into_inner).get(sql).cloned();
@@ -127,12 +151,11 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
             error.with_code(Code::ConnectionFailed)
         }
     })?;
-    let later = later_timeouts(connection.parameter("server_version").unwrap_or_default());
-    let closed = CancellationToken::new();
-    tokio::spawn(drive(connection, closed.clone()));
-    let _closed = closed.drop_guard();
-    client
-        .batch_execute(
+    let version =
+        connection.parameter("server_version").and_then(PgVersion::parse).unwrap_or(PgVersion(node.major));
+    let later = later_timeouts(version);
+    let session = Session::new(client, connection, version);
+    session.batch_execute(
             // Overrides defaults of the role or the database.
             // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
             // the planner, and compiling them takes longer than running them.
@@ -146,21 +169,17 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
         .await
         .with_context(context)
         .with_code(Code::ConnectionFailed)?;
-    Ok(Session { client, _closed, prepared: Mutex::default() })
+    Ok(session)
 }
 
 /// Disables the timeouts that not every major version has. Looking them up in `pg_settings` would take a good
 /// part of the time of a login.
-fn later_timeouts(server_version: &str) -> &'static str {
-    let major = server_version
-        .split(|c: char| !c.is_ascii_digit())
-        .next()
-        .and_then(|major| major.parse::<u32>().ok());
-    match major {
-        Some(17..) => "SET idle_session_timeout = 0; SET transaction_timeout = 0",
-        Some(14..) => "SET idle_session_timeout = 0",
-        _ => "",
-    }
+fn later_timeouts(version: PgVersion) -> String {
+    let all = [
+        (Feature::IdleSessionTimeout, "SET idle_session_timeout = 0;"),
+        (Feature::TransactionTimeout, "SET transaction_timeout = 0;"),
+    ];
+    all.into_iter().filter(|(feature, _)| version.has(*feature)).map(|(_, statement)| statement).collect()
 }
 
 /// Whether the socket is missing or has no listener.

@@ -8,6 +8,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 
 use super::ctl::{self, ServerState};
+use super::recovery_conf;
 use super::server_log::{ServerLog, complaint};
 use super::sql::{self, Session};
 use super::upstream::{self, Identity};
@@ -63,11 +64,35 @@ pub fn write_upstream(node: &Node, upstream: &Conninfo, slot: &str) -> Result<()
     let data_dir = Path::new(&node.data_dir);
     let conninfo = primary_conninfo(node, upstream);
     let changes = [("primary_conninfo", Some(conninfo.as_str())), ("primary_slot_name", Some(slot))];
+    if let Some(file) = recovery_conf::path(node) {
+        recovery_conf::set_overrides(node, &[])?;
+        let standby = [("standby_mode", Some("on")), ("recovery_target_timeline", Some("latest"))];
+        return auto_conf::edit_file(&file, &[changes, standby].concat());
+    }
     auto_conf::edit(data_dir, &changes)?;
     let signal = data_dir.join("standby.signal");
     crate::host::durable::write(&signal, b"")
         .with_context(|| format!("could not write file \"{}\"", signal.display()))?;
     remove_recovery_signal(node)
+}
+
+/// Whether a server in this directory starts as a standby.
+pub fn is_configured(data_dir: &Path) -> bool {
+    ["standby.signal", "recovery.conf"].iter().any(|file| data_dir.join(file).exists())
+}
+
+/// Whether a running standby was started with these recovery settings.
+pub async fn has_settings(node: &Node, session: &Session, settings: &[(&str, &str)]) -> Result<bool> {
+    if let Some(file) = recovery_conf::path(node) {
+        return Ok(recovery_conf::contains(&file, settings));
+    }
+    let (names, values): (Vec<&str>, Vec<&str>) = settings.iter().copied().unzip();
+    let sql = "SELECT bool_and(current_setting(name) = value) FROM unnest($1::text[], $2::text[]) AS s(name, value)";
+    Ok(session
+        .query_one(sql, &[&names, &values])
+        .await
+        .with_context(|| "could not read the recovery settings")?
+        .get(0))
 }
 
 /// Removes `recovery.signal`. Tools that restore a backup leave this file, and Patroni puts `standby.signal`
@@ -331,6 +356,15 @@ fn permanent_error_hint(line: &str) -> Option<&'static str> {
     ];
     let severe = line.contains("FATAL:") || line.contains("ERROR:") || line.contains("new timeline");
     known.iter().find(|(text, _)| severe && line.contains(text)).map(|(_, hint)| *hint)
+}
+
+/// Waits until a node that streams from elsewhere has all WAL that `upstream` has now. A slot there then retains the rest.
+pub async fn catch_up_with(cx: &Context, node: &Node, upstream: &Conninfo) -> Result<()> {
+    if !sql::in_recovery(&sql::connect_any(node).await?).await? {
+        return Ok(());
+    }
+    let goal = Goal::all_of(&super::upstream::identify(node, upstream).await?, 0);
+    wait_for(cx, node, upstream, goal, &ServerLog::from_now(node)).await.map(drop)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::schema_of;
 use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
@@ -79,7 +80,7 @@ pub async fn conninfo(session: &Session, name: &str) -> Result<Option<String>> {
 /// How often the subscription's worker has failed, including lost connections (`pg_stat_subscription_stats`).
 /// 0 before 15, which does not count failures.
 pub async fn failures(session: &Session, major: u32, name: &str) -> Result<i64> {
-    if major < 15 {
+    if !PgVersion(major).has(Feature::SubscriptionStatistics) {
         return Ok(0);
     }
     let sql = "SELECT coalesce(sum(t.apply_error_count), 0)::bigint FROM pg_stat_subscription_stats t \
@@ -253,4 +254,14 @@ pub async fn forget_nameless_origins(session: &Session) -> Result<u32> {
         }
         forgotten += 1;
     }
+}
+
+/// Disables a subscription of this database, and removes the name of its slot. Does nothing if it names none.
+pub async fn detach(session: &Session, name: &str) -> Result<()> {
+    if find(session, name).await?.is_none_or(|found| found.slot.is_empty()) {
+        return Ok(());
+    }
+    let sql =
+        format!("ALTER SUBSCRIPTION {0} DISABLE; ALTER SUBSCRIPTION {0} SET (slot_name = NONE)", ident(name));
+    session.batch_execute(&sql).await.with_context(|| format!("could not disable subscription \"{name}\""))
 }

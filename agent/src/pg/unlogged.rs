@@ -1,5 +1,6 @@
 //! Reads the unlogged tables of one database.
 
+use std::borrow::Cow;
 use std::pin::pin;
 
 use futures::TryStreamExt;
@@ -22,7 +23,25 @@ const TABLES: &str = "SELECT current_database()::text, nspname::text, relname::t
 
 /// The tables, and their size in bytes.
 pub async fn list(session: &Session) -> Result<(Vec<UnloggedTable>, u64)> {
-    let rows = session.fetch(TABLES, &[]).await.with_context(|| "could not list the unlogged tables")?;
+    list_as(session, true).await
+}
+
+/// Only a superuser can read the size of a table without locking it.
+pub fn for_role(sql: &str, is_superuser: bool) -> Cow<'_, str> {
+    if is_superuser {
+        return sql.into();
+    }
+    sql.replace("(pg_stat_file(pg_relation_filepath(", "pg_relation_size(")
+        .replace(", true)).size", "")
+        .into()
+}
+
+/// As [`list`], for any role.
+pub async fn list_as(session: &Session, is_superuser: bool) -> Result<(Vec<UnloggedTable>, u64)> {
+    let rows = session
+        .fetch(&for_role(TABLES, is_superuser), &[])
+        .await
+        .with_context(|| "could not list the unlogged tables")?;
     let table = |row: &Row| UnloggedTable { database: row.get(0), schema: row.get(1), name: row.get(2) };
     Ok((rows.iter().map(table).collect(), rows.iter().map(|row| row.get::<_, i64>(3).unsigned_abs()).sum()))
 }
@@ -50,7 +69,8 @@ pub async fn read(session: &Session, table: &UnloggedTable) -> Result<Contents> 
     let context = || format!("could not read unlogged table {name} in database \"{}\"", table.database);
     let sql = "SELECT ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped \
         AND attgenerated = '' ORDER BY attname) FROM pg_class c WHERE oid = $1::text::regclass AND relpersistence = 'u'";
-    let columns: Vec<String> = session.fetch_one(sql, &[&name]).await.with_context(context)?.get(0);
+    let columns: Vec<String> =
+        session.fetch_one(&session.dialect(sql), &[&name]).await.with_context(context)?.get(0);
     let list = columns.iter().map(|column| ident(column)).collect::<Vec<_>>().join(", ");
     let list = if list.is_empty() { list } else { format!("({list})") };
     let lines = session.copy_out(&format!("COPY {name} {list} TO STDOUT (FORMAT csv, FORCE_QUOTE *)")).await;

@@ -2,6 +2,7 @@
 
 pub mod convert;
 pub mod replicate;
+pub mod retire;
 pub mod route;
 pub mod seed;
 pub mod upgrade;
@@ -51,6 +52,11 @@ pub trait Step: Send + Sync {
 pub fn of(action: Action) -> Option<Box<dyn Step>> {
     Some(match action.kind? {
         Kind::Analyze(params) => Box::new(upgrade::analyze::AnalyzeStep(params)),
+        Kind::BorrowMember(params) => Box::new(seed::borrow_member::BorrowMemberStep(params)),
+        Kind::ConvertMember(params) => Box::new(retire::convert_member::ConvertMemberStep(params)),
+        Kind::EnableChecksums(params) => Box::new(upgrade::enable_checksums::EnableChecksumsStep(params)),
+        Kind::RemoveOld(params) => Box::new(retire::remove_old::RemoveOldStep(params)),
+        Kind::TakePort(params) => Box::new(retire::take_port::TakePortStep(params)),
         Kind::CatchUp(params) => Box::new(replicate::catch_up::CatchUpStep(params)),
         Kind::CheckUpgrade(params) => Box::new(seed::check_upgrade::CheckUpgradeStep(params)),
         Kind::CleanPromoted(params) => Box::new(convert::clean_promoted::CleanPromotedStep(params)),
@@ -96,6 +102,18 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::Validate(params) => Box::new(replicate::validate::ValidateStep::new(params)),
         Kind::VerifyRelink(params) => Box::new(upgrade::verify_relink::VerifyRelinkStep(params)),
     })
+}
+
+/// The `verify` of a step whose probe proves the result.
+async fn verify_by_probe(step: &dyn Step, cx: &Context) -> Result<Output> {
+    match step.probe(cx).await? {
+        Probe::Done(output) => Ok(output),
+        Probe::Blocked(error) => Err(error),
+        Probe::Ready => {
+            Err(StepError::unspecified(format!("step {} ran, but its result is missing", cx.step))
+                .with_hint("Check the server log, then retry."))
+        }
+    }
 }
 
 /// The error for an `action` that was requested on a standby and needs the primary.

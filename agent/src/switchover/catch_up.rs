@@ -69,7 +69,7 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
             counters::catch_up(target, source, limit.restarted()).await?;
         }
         watch.lap("confirmed");
-        own_subscriptions::disable(view, session).await?;
+        own_subscriptions::disable(view, &target.sessions).await?;
         // A worker that could still commit is a reason to abort, so it is waited for before the decision.
         let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
         workers::end(view, session, which, limit).await?;

@@ -73,7 +73,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     let context = || format!("could not check replication slot \"{slot}\" for local writes");
     let count_without = async |replaced: &str| {
         session
-            .fetch(COUNT, &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
+            .fetch(&session.dialect(COUNT), &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
             .await
             .with_context(context)
     };
@@ -96,7 +96,10 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
 
 /// Has the server plan the count. With a limit of no rows, it reads no slot.
 pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
-    let planned = database.session.fetch(COUNT, &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"]).await;
+    let planned = database
+        .session
+        .fetch(&database.session.dialect(COUNT), &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"])
+        .await;
     planned.map(drop).with_context(|| "could not prepare statements")
 }
 

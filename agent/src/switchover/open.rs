@@ -64,8 +64,10 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
     let session = armed.sessions.any()?;
     // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer
     // applies.
-    let stopped =
-        try_join(armed.sessions.limit_any(STOP_TIMEOUT), own_subscriptions::disable(&armed.view, session));
+    let stopped = try_join(
+        armed.sessions.limit_any(STOP_TIMEOUT),
+        own_subscriptions::disable(&armed.view, &armed.sessions),
+    );
     let settings = async {
         let Some(rows) = &armed.legacy_settings else { return Ok(()) };
         rows.after_switchover(session, &mut HashSet::new()).await

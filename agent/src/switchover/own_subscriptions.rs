@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::unsplit;
 
 use pgleap_proto::Lsn;
@@ -68,11 +69,18 @@ const DISABLE: &str = concat!(
     " = $1 AND (subenabled OR subslotname IS NOT NULL)"
 );
 
-/// Disables the subscriptions of all databases in one durable transaction, and removes the names of their
+/// Disables the subscriptions of all databases durably (from PostgreSQL 13 on, in one transaction), and removes the names of their
 /// slots. Does nothing if they are stopped already. Their [workers](super::workers) stay until something
 /// wakes them.
-pub(super) async fn disable(view: &View, session: &Session) -> Result<()> {
-    let name = view.subscription();
+pub(super) async fn disable(view: &View, sessions: &Sessions) -> Result<()> {
+    let (name, session) = (view.subscription(), sessions.any()?);
+    if !session.version().has(Feature::NullableSlotName) {
+        return try_join_all(
+            sessions.0.iter().map(|database| subscriptions::detach(&database.session, name)),
+        )
+        .await
+        .map(drop);
+    }
     let disabled = session.fetch(DISABLE, &[&name]).await;
     disabled
         .map(drop)
@@ -82,7 +90,7 @@ pub(super) async fn disable(view: &View, session: &Session) -> Result<()> {
 /// As [`disable`], then waits until all workers have exited, and restores the muted triggers.
 pub(super) async fn stop(view: &View, sessions: &Sessions) -> Result<()> {
     sessions.limit_any(STOP_TIMEOUT).await?;
-    disable(view, sessions.any()?).await?;
+    disable(view, sessions).await?;
     workers::end(view, sessions.any()?, Workers::All, Wait::quick(STOP_TIMEOUT)).await?;
     mute_triggers(view, &Vec::from_iter(&sessions.0), false).await
 }
@@ -222,7 +230,7 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
 /// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
     mute_triggers(view, databases, true).await?;
-    if view.node().major <= 15 {
+    if !PgVersion(view.node().major).has(Feature::PerSubscriptionRetry) {
         return enable_in_one_transaction(view, databases).await;
     }
     let all = async |sql: &str| {

@@ -473,6 +473,7 @@ async fn check_tables(target: &mut Target, limit: Duration) -> Result<()> {
         let mut lasting = relations::Lasting::over(limit);
         loop {
             let request = TablesRequest {
+                row_text: 0,
                 node: other.node.clone(),
                 database: database.facts.database.clone(),
                 publication: subscription.clone(),

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::sessions::Database;
 use super::view::View;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -19,7 +21,13 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
-    if view.node().major < 19 || view.other().node.as_ref().is_none_or(|source| source.major < 19) {
+    if !PgVersion(view.node().major).has(Feature::SequenceReplication)
+        || view
+            .other()
+            .node
+            .as_ref()
+            .is_none_or(|source| !PgVersion(source.major).has(Feature::SequenceReplication))
+    {
         return Ok(());
     }
     let (session, name) = (&database.session, view.subscription());

@@ -3,6 +3,7 @@
 //! Without a fresh record, moving a slot or reading its remaining changes would read all WAL since then while
 //! clients wait.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 
 use crate::error::{Result, WithContext};
@@ -13,7 +14,7 @@ const STATEMENT_TIMEOUT_MS: u32 = 50;
 
 /// Writes the record if that is cheap (PostgreSQL 16 and later).
 pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
-    if node.major >= 16 {
+    if PgVersion(node.major).has(Feature::LogStandbySnapshot) {
         let noted = session.fetch("SELECT pg_log_standby_snapshot()", &[]).await;
         noted.with_context(|| "could not log the running transactions")?;
     }
@@ -24,7 +25,7 @@ pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
 /// does that (slot.c, `ReplicationSlotReserveWal`), so this creates a temporary slot and drops it at once.
 /// The record only saves time: if there is no free slot, the switchover continues without it.
 pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
-    if node.major >= 16 {
+    if PgVersion(node.major).has(Feature::LogStandbySnapshot) {
         return note(node, session).await;
     }
     // Sends each statement separately: `statement_timeout` counts from the first statement of a message.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_proto::traffic::{SequencePositions, SequenceState};
 use tokio_postgres::{Error, Statement};
@@ -88,7 +89,8 @@ impl Reader {
         let sequences = list(database, tag).await?;
         let context =
             || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
-        let function = if major >= 18 { BY_FUNCTION } else { BY_OLDER_FUNCTION };
+        let function =
+            if PgVersion(major).has(Feature::SequenceData) { BY_FUNCTION } else { BY_OLDER_FUNCTION };
         let function = database.session.prepare(function).await.with_context(context)?;
         let mut reader = Reader { sequences, function, by_name: Vec::new(), tag: tag.to_owned() };
         let known = reader.query_positions(database, &[]).await.with_context(context)?;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use pgleap_common::pg_version::Feature;
 use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -72,6 +73,7 @@ impl Sessions {
     pub async fn keep_plans(&self) -> Result<()> {
         let each = self
             .all()
+            .filter(|database| database.session.version().has(Feature::PlanCacheMode))
             .map(|database| database.session.batch_execute("SET plan_cache_mode = force_generic_plan"));
         try_join_all(each).await.map(drop).with_context(|| "could not prepare statements")
     }

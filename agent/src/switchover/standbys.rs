@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::Lsn;
 
 use super::sessions::Sessions;
@@ -24,7 +25,7 @@ const LAGGING_STANDBYS: &str = "WITH own AS (SELECT 1 FROM pg_replication_slots 
 /// Waits until the server can read and move this primary's own slots up to a position.
 pub(super) async fn wait(view: &View, sessions: &Sessions, position: Lsn) -> Result<()> {
     let node = view.node();
-    if node.major < 17 {
+    if !PgVersion(node.major).has(Feature::FailoverSlots) {
         return Ok(());
     }
     let session = sessions.any()?;

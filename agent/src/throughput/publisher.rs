@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::stream;
 use pgleap_proto::Lsn;
@@ -32,7 +33,7 @@ macro_rules! slots_with {
 
 pub(crate) async fn decoding(node: &Node) -> Result<DecodingReply> {
     let session = lease_any(node).await?;
-    let sql = if node.major >= 14 {
+    let sql = if PgVersion(node.major).has(Feature::SlotStatistics) {
         slots_with!("(pg_stat_get_replication_slot(slot_name)).spill_bytes")
     } else {
         slots_with!("0::bigint")
@@ -64,6 +65,7 @@ pub(crate) async fn changes<E>(
 ) -> Result<()> {
     let (ChangesRequest { database, slot, publication, from_lsn, .. }, context) =
         (request, || "could not decode");
+    slots::check_copies(node)?;
     let (session, held) = (shared::session(node, database).await?, fence::hold(node).await);
     let position = async || match slots::find(&session, slot).await? {
         Some(found) if found.database == *database && slot.starts_with("pgleap_") => Ok(found.confirmed),

@@ -106,3 +106,12 @@ pub fn remove(node: &Node, slot: Option<&str>) -> Result<()> {
     }
     remove_tree(&all)
 }
+
+/// As [`put`] for a node on this host, if its configuration is outside its data directory.
+pub async fn put_if_outside(node: &Node, slot: &str) -> Result<()> {
+    let session = crate::pg::sql::connect_any(node).await?;
+    match outside(&session).await? {
+        Some(outside) => put(node, &session, &outside, slot).await,
+        None => Ok(()),
+    }
+}

@@ -140,3 +140,11 @@ pub fn remove(cx: &Context, node: &Node) -> Result<()> {
     let _ = std::fs::remove_dir(directory);
     Ok(())
 }
+
+/// Keeps Debian's units from starting a retired node at boot.
+pub fn disable_start(cx: &Context, node: &Node) -> Result<()> {
+    let Some(file) = debian_start(node).filter(|file| file.exists()) else { return Ok(()) };
+    cx.confine(&file.to_string_lossy())?;
+    crate::host::durable::rewrite(&file, format!("{}manual\n", header(cx)).as_bytes())
+        .with_context(|| format!("could not write file \"{}\"", file.display()))
+}

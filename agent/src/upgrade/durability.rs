@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::patroni::PATCH;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::synchronous;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::Durability;
@@ -40,7 +41,7 @@ pub fn write(cx: &Context, node: &Node, wanted: Option<&Durability>) -> Result<(
         })?;
         changes.extend([("archive_mode", Some("on")), ("archive_command", Some(archive.command.as_str()))]);
         // An inherited library would write to the old cluster's archive.
-        if node.major >= 15 {
+        if PgVersion(node.major).has(Feature::ArchiveLibrary) {
             changes.push(("archive_library", Some("")));
         }
     }

@@ -4,6 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 
 use super::initdb::{LocaleProvider, Origin};
@@ -56,11 +57,17 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
         || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
     // The session's own settings would hide those of the files.
     session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(context)?;
-    let locale = match seed.major {
-        ..15 => "'c' AS provider, NULL::text AS locale, NULL::text AS rules",
-        15 => "datlocprovider::text AS provider, daticulocale::text AS locale, NULL::text AS rules",
-        16 => "datlocprovider::text AS provider, daticulocale::text AS locale, daticurules::text AS rules",
-        17.. => "datlocprovider::text AS provider, datlocale::text AS locale, daticurules::text AS rules",
+    let locale = match PgVersion(seed.major) {
+        version if !version.has(Feature::DatabaseCollations) => {
+            "'c' AS provider, NULL::text AS locale, NULL::text AS rules"
+        }
+        version if !version.has(Feature::IcuRules) => {
+            "datlocprovider::text AS provider, daticulocale::text AS locale, NULL::text AS rules"
+        }
+        version if !version.has(Feature::BuiltinLocale) => {
+            "datlocprovider::text AS provider, daticulocale::text AS locale, daticurules::text AS rules"
+        }
+        _ => "datlocprovider::text AS provider, datlocale::text AS locale, daticurules::text AS rules",
     };
     let row = session
         .query_one(

@@ -1,5 +1,7 @@
 //! Computes the options for `initdb` of the new major, so that `pg_upgrade` accepts its cluster.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 /// The library that compares strings (`pg_database.datlocprovider`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocaleProvider {
@@ -67,17 +69,23 @@ pub fn options(origin: &Origin, major: u32) -> Vec<String> {
         "--auth-local=peer".to_owned(),
         "--auth-host=reject".to_owned(),
     ];
-    if major >= 14 {
+    if PgVersion(major).has(Feature::QuietInitdb) {
         options.push("--no-instructions".to_owned());
     }
     let locale = origin.locale.as_deref().unwrap_or_default();
     match origin.provider {
-        LocaleProvider::Libc if major >= 15 => options.push("--locale-provider=libc".to_owned()),
+        LocaleProvider::Libc if PgVersion(major).has(Feature::DatabaseCollations) => {
+            options.push("--locale-provider=libc".to_owned())
+        }
         LocaleProvider::Libc => {}
         LocaleProvider::Icu => {
             options.push("--locale-provider=icu".to_owned());
             options.push(format!("--icu-locale={locale}"));
-            if let Some(rules) = origin.icu_rules.as_ref().filter(|rules| major >= 16 && !rules.is_empty()) {
+            if let Some(rules) = origin
+                .icu_rules
+                .as_ref()
+                .filter(|rules| PgVersion(major).has(Feature::IcuRules) && !rules.is_empty())
+            {
                 options.push(format!("--icu-rules={rules}"));
             }
         }
@@ -86,7 +94,7 @@ pub fn options(origin: &Origin, major: u32) -> Vec<String> {
             options.push(format!("--builtin-locale={locale}"));
         }
     }
-    match (origin.data_checksums, major >= 18) {
+    match (origin.data_checksums, PgVersion(major).has(Feature::ChecksumsByDefault)) {
         (true, _) => options.push("--data-checksums".to_owned()),
         (false, true) => options.push("--no-data-checksums".to_owned()),
         (false, false) => {}

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 
 use super::{new_dir, socket_dir};
@@ -65,7 +66,9 @@ impl Scratch {
         let initdb = program(&self.node, "initdb").args(["-D", &self.node.data_dir]);
         let initdb = initdb.arg(format!("--username={}", self.node.superuser));
         let initdb = initdb.args(["--no-locale", "--encoding=UTF8", "--no-sync", "--auth=trust"]);
-        let initdb = initdb.args((self.node.major >= 18).then_some("--no-data-checksums"));
+        let initdb = initdb.args(
+            (PgVersion(self.node.major).has(Feature::ChecksumsByDefault)).then_some("--no-data-checksums"),
+        );
         // Runs as a job: if it outlives its agent, it has to be terminated before its directory is created
         // again.
         cx.jobs.run("initdb", &initdb).await

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::settings_table::{DEFAULT_FILES, FILES, LEFT_OUT, LEFT_OUT_PREFIXES, RENAMED};
 use crate::fence::schedulers::preloads;
 use crate::pg::paths;
@@ -86,13 +88,16 @@ pub fn translate(input: &Input<'_>) -> Translation {
         }
         // 14 removed the Boolean values; "on" meant MD5 (release notes of 14).
         if name == "password_encryption"
-            && input.major >= 14
+            && PgVersion(input.major).has(Feature::NamedPasswordEncryption)
             && ["on", "true", "yes", "1"].contains(&value.as_str())
         {
             value = "md5".to_owned();
         }
         // 19 counts the locks in another way: with the same number there is room for half as many.
-        if name == "max_locks_per_transaction" && input.old_major < 19 && input.major >= 19 {
+        if name == "max_locks_per_transaction"
+            && !PgVersion(input.old_major).has(Feature::SmallerLockTable)
+            && PgVersion(input.major).has(Feature::SmallerLockTable)
+        {
             value = value.trim().parse::<u64>().map_or(value, |locks| (locks * 2).to_string());
         }
         if FILES.contains(&new_name.as_str())
@@ -167,7 +172,7 @@ fn force(input: &Input<'_>, out: &mut Translation) {
         ("max_logical_replication_workers", workers),
         ("max_worker_processes", old("max_worker_processes", 8).max(workers + 8)),
     ];
-    if input.major >= 18 {
+    if PgVersion(input.major).has(Feature::OriginLimit) {
         // Before 18, max_replication_slots limits the origins, too (release notes of 18).
         at_least.push(("max_active_replication_origins", (databases * 2 + 10).max(10)));
     }

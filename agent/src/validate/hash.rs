@@ -11,7 +11,7 @@ use tokio_postgres::{Client, Row};
 
 use super::reader::Reader;
 use super::sessions;
-use super::statement::{Column, Range, Table};
+use super::statement::{BINARY_FLOATS, Column, FLOATS, Range, Table};
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
 
@@ -220,7 +220,8 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
     let mut columns = Vec::new();
     for row in &rows {
         let (name, type_oid) = (get(row, 0)?, get(row, 1)?);
-        columns.push(Column { name, type_oid, type_name: get(row, 2)?, collate: get(row, 3)? });
+        let has_floats = request.row_text == BINARY_FLOATS && contains_floats(client, type_oid).await?;
+        columns.push(Column { name, has_floats, type_oid, type_name: get(row, 2)?, collate: get(row, 3)? });
     }
     let of = |name: &String| {
         let column = columns.iter().find(|column| column.name == *name).cloned();
@@ -290,4 +291,13 @@ fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Re
 
 fn unsigned(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
+}
+
+async fn contains_floats(client: &Client, type_oid: u32) -> Result<bool> {
+    let sql = "WITH RECURSIVE part(id) AS (SELECT $1 UNION SELECT unnest(ARRAY[typbasetype, typelem] \
+        || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) \
+        || ARRAY(SELECT rngsubtype FROM pg_range WHERE rngtypid = id)) FROM part JOIN pg_type t ON t.oid = id) SELECT FROM part WHERE id = ANY ($2)";
+    Ok(!query(client, sql, &[(&type_oid, Type::OID), (&FLOATS.as_slice(), Type::OID_ARRAY)])
+        .await?
+        .is_empty())
 }

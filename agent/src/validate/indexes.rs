@@ -94,7 +94,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
 async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Index>> {
     let context = || format!("could not list the indexes of database \"{database}\" on node {}", node.name);
     let mut indexes = Vec::new();
-    for row in session.fetch(INDEXES, &[]).await.with_context(context)? {
+    for row in session.fetch(&session.dialect(INDEXES), &[]).await.with_context(context)? {
         let table = TableFacts {
             schema: row.try_get(2).with_context(context)?,
             table: row.try_get(3).with_context(context)?,

@@ -16,9 +16,13 @@ const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (C
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END)::text AS lsn";
 
 const SLOTS: &str = concat!(
-    "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
-    active, coalesce(wal_status, '') AS wal_status FROM pg_catalog.pg_replication_slots \
-    WHERE slot_type = 'logical' AND ",
+    concat!(
+        "SELECT slot_name::text AS slot, coalesce(database::text, '') AS database, confirmed_flush_lsn::text AS lsn, \
+    active, ",
+        pgleap_common::wal_status!(),
+        " AS wal_status FROM pg_catalog.pg_replication_slots s \
+    WHERE slot_type = 'logical' AND "
+    ),
     unsplit!("slot_name"),
     " = ANY ($1::text[]) \
     AND ($2::text[] IS NULL OR database::text = ANY ($2::text[])) ORDER BY slot_name"

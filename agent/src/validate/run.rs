@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use futures::StreamExt;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::ddl;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::TableFacts;
@@ -95,7 +96,7 @@ impl Comparison {
         }
         let mut tables = Vec::new();
         for database in &self.databases {
-            tables.extend(self.publisher.tables(database, "").await?.tables);
+            tables.extend(self.publisher.tables(database, "", self.row_text()).await?.tables);
         }
         match scope.unmatched(&tables) {
             None => Ok(()),
@@ -211,8 +212,8 @@ impl Comparison {
         };
         let publication = known.as_ref().map_or("", |known| known.publication.as_str());
         // In this order, the subscriber has no DDL that the publisher's list lacks.
-        let mut subscriber = self.subscriber.tables(database, "").await?;
-        let mut publisher = self.publisher.tables(database, publication).await?;
+        let mut subscriber = self.subscriber.tables(database, "", self.row_text()).await?;
+        let mut publisher = self.publisher.tables(database, publication, self.row_text()).await?;
         pairing::ignore_altered_columns(earlier, &publisher.tables, &mut subscriber.tables);
         // The tables of DDL replication hold separate state in each cluster. The schema has the name of the
         // subscription of the new cluster, to which that of the old cluster adds `_r`.
@@ -260,6 +261,13 @@ impl Comparison {
             return pair.estimated_rows;
         }
         pair.estimated_rows * f64::from(scope.sample_percent) / 100.0
+    }
+
+    fn row_text(&self) -> u32 {
+        let print_alike = [&self.publisher, &self.subscriber]
+            .iter()
+            .all(|side| PgVersion(side.node.major).has(Feature::ShortestFloats));
+        if print_alike { 0 } else { super::statement::BINARY_FLOATS }
     }
 
     /// Compares these tables. Returns those that could not be compared.

@@ -8,6 +8,7 @@ use std::ops::Deref;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 use tokio::time::Instant;
 use tokio_postgres::NoTls;
@@ -66,7 +67,7 @@ pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
         return Ok(Lease { address, session: Some(session) });
     }
     let session = sql::connect(node, database).await?;
-    let later = (node.major >= 14).then_some(CHECK_CLIENT);
+    let later = (PgVersion(node.major).has(Feature::ConnectionCheck)).then_some(CHECK_CLIENT);
     let settings =
         [sql::PRINTED_ALIKE, SETTINGS, sql::NO_VIEWS].into_iter().chain(later).collect::<Vec<_>>().join("; ");
     session.batch_execute(&settings).await.with_context(|| {

@@ -103,8 +103,9 @@ impl Side {
     }
 
     /// The list of tables.
-    pub async fn tables(&self, database: &str, publication: &str) -> Result<TablesReply> {
+    pub async fn tables(&self, database: &str, publication: &str, row_text: u32) -> Result<TablesReply> {
         let request = TablesRequest {
+            row_text,
             node: Some(self.node.clone()),
             database: database.to_owned(),
             publication: publication.to_owned(),

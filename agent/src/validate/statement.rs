@@ -33,6 +33,12 @@ const MAX_INLINE_BYTES: u32 = 1 << 20;
 /// The latest way to write a row as text, see `HashRowsRequest.row_text`.
 pub const ROW_TEXT: u32 = 1;
 
+/// As [`ROW_TEXT`], with floating-point numbers in binary, if one of the servers prints them with fixed precision.
+pub const BINARY_FLOATS: u32 = 2;
+/// The built-in types that consist of floating-point numbers: float4, float8, point, lseg, path, box, polygon, line and
+/// circle, and the arrays of the first two.
+pub const FLOATS: [u32; 11] = [700, 701, 600, 601, 602, 603, 604, 628, 718, 1021, 1022];
+
 /// A column, as the catalog describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
@@ -45,6 +51,8 @@ pub struct Column {
     pub type_name: String,
     /// ` COLLATE x.y`; empty if the column has the default collation or none.
     pub collate: String,
+    /// Whether it contains floating-point numbers. Known only with [`BINARY_FLOATS`].
+    pub has_floats: bool,
 }
 
 /// A table with the columns to hash, ordered by name, and its key columns, in the key's order.
@@ -76,6 +84,10 @@ impl Column {
     fn hashed(&self, row_text: u32) -> String {
         let column = format!("t.{}", ident(&self.name));
         match self.type_oid {
+            // The first eight bytes have the type's OID. Replication does not preserve the sign of NaN.
+            _ if self.has_floats => format!(
+                "CASE WHEN pg_catalog.format('%s', {column}) = 'NaN' THEN '' ELSE pg_catalog.substr(pg_catalog.record_send(ROW({column})), 9) END"
+            ),
             // 16 changed the output of this type for bytes above 127.
             oid::CHAR => format!("{column}::int4"),
             // octet_length reads the length of a stored value from its header, and decompresses nothing.
@@ -202,7 +214,7 @@ impl Table {
         let backwards = self.key_names(" DESC");
         let key_texts = self.key_names("::text");
         format!(
-            "WITH c AS MATERIALIZED (SELECT {}, {} AS h1, {} AS h2 FROM ({}) AS x) \
+            "WITH c AS (SELECT {}, {} AS h1, {} AS h2 FROM ({}) AS x) \
              SELECT pg_catalog.count(*) AS rows, {} AS sum, \
              (SELECT ARRAY[{key_texts}] FROM c ORDER BY {backwards} LIMIT 1) AS last FROM c",
             self.key_names(""),
@@ -308,9 +320,14 @@ fn sum() -> String {
 
 /// Returns one text: a row with every kind of value whose text has ever depended on a setting or a build, and
 /// its hash.
-pub fn calibration() -> String {
+pub fn calibration(row_text: u32) -> String {
+    let floats = if row_text == BINARY_FLOATS {
+        "pg_catalog.float8send(0.1)"
+    } else {
+        "0.1::float8 + 0.2::float8, 1e-20::float4"
+    };
     let row = format!(
-        "ROW(1, {}, NULL, 0.1::float8 + 0.2::float8, 1e-20::float4, 12.30::numeric, timestamptz '2026-01-02 03:04:05.678+00', \
+        "ROW(1, {}, NULL, {floats}, 12.30::numeric, timestamptz '2026-01-02 03:04:05.678+00', \
          interval '1 year 2 days -3 hours', '\\x00ff'::bytea, 1234.5::numeric::money, ARRAY[1.5, NULL]::float8[], \
          'a\"b'::text, '{{\"k\": [1, null]}}'::jsonb, 'pg_catalog.pg_class'::regclass, true, '10.0.0.0/8'::inet)::text COLLATE \"C\"",
         literal(r"back\slash, 'quote'")
@@ -327,7 +344,13 @@ mod tests {
     use super::*;
 
     fn column(name: &str, type_oid: u32, type_name: &str) -> Column {
-        Column { name: name.into(), type_oid, type_name: type_name.into(), collate: String::new() }
+        Column {
+            has_floats: false,
+            name: name.into(),
+            type_oid,
+            type_name: type_name.into(),
+            collate: String::new(),
+        }
     }
 
     fn table() -> Table {

@@ -1,5 +1,6 @@
 //! Returns the list of tables that validation compares, with everything needed to read them. It only reads.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{TableFacts, TablesReply, TablesRequest};
 
 use super::{sessions, statement};
@@ -82,7 +83,7 @@ ORDER BY c.relpages DESC, 1, 2
 /// Name and version of the database's own collation. Up to 14 there is only libc, and the function knows the
 /// version of the default collation. Later versions have a separate function.
 fn database_order(major: u32) -> &'static str {
-    if major < 15 {
+    if !PgVersion(major).has(Feature::DatabaseCollations) {
         "'c ' || d.datcollate::text || ' ' || coalesce(pg_catalog.pg_collation_actual_version(100), '')"
     } else {
         "d.datlocprovider::text || ' ' || d.datcollate::text || ' ' || coalesce(pg_catalog.pg_database_collation_actual_version(d.oid), '')"
@@ -121,7 +122,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         }
     }
     let calibration: String = lease
-        .query_one(&statement::calibration(), &[])
+        .query_one(&statement::calibration(request.row_text), &[])
         .await
         .with_context(context)?
         .try_get(0)
@@ -132,8 +133,11 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         .with_context(context)?
         .try_get(0)
         .with_context(context)?;
-    let objects = statement::OBJECTS.map(|oid| oid.to_string()).join(",");
-    let statement = TABLES
+    // Keys are compared as text.
+    let floats = statement::FLOATS.iter().filter(|_| request.row_text == statement::BINARY_FLOATS);
+    let objects = Vec::from_iter(statement::OBJECTS.iter().chain(floats).map(u32::to_string)).join(",");
+    let statement = lease
+        .dialect(TABLES)
         .replace("{DATABASE_ORDER}", database_order(node.major))
         .replace("{OBJECTS}", &format!("{{{objects}}}"))
         .replace("$1", "$1::text");
@@ -163,7 +167,11 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         });
     }
     lease.release();
-    Ok(TablesReply { calibration, tables, row_text: statement::ROW_TEXT })
+    Ok(TablesReply {
+        calibration,
+        tables,
+        row_text: statement::ROW_TEXT.max(request.row_text.min(statement::BINARY_FLOATS)),
+    })
 }
 
 /// Takes at most [`MAX_SPLITS`] of the bounds, evenly. Omits the first and the last one, which cut off

@@ -16,7 +16,7 @@ use crate::pg::sql::{self, Session};
 const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
       ELSE pg_current_wal_lsn() END)::text AS lsn, \
     least((SELECT redo_lsn FROM pg_control_checkpoint()), \
-      (SELECT min(restart_lsn) FROM pg_replication_slots WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
+      (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
     pg_size_bytes(current_setting('wal_keep_size')) AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
     (SELECT coalesce(max(extract(epoch FROM clock_timestamp() - xact_start)), 0)::bigint FROM pg_stat_activity \
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";
@@ -76,7 +76,7 @@ pub fn wal_directory(node: &Node) -> PathBuf {
 pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Reading> {
     let context = || format!("could not read the replication slots of node {}", node.name);
     let names: Vec<&str> = own.iter().map(|slot| slot.name.as_str()).collect();
-    let server = session.fetch_one(SERVER, &[&names]).await.with_context(context)?;
+    let server = session.fetch_one(&session.dialect(SERVER), &[&names]).await.with_context(context)?;
     let rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
     let role = role(session, node).await?;
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);

@@ -117,6 +117,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     let available = server.get::<_, i64>("free") - SPARE_SLOTS;
     let shortage = missing.len() as i64 - available;
     for (created, (own, original)) in missing.into_iter().enumerate() {
+        slots::check_copies(node)?;
         if !has_room {
             return Err(StepError::new(
                 Code::WalDiskLow,

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::{ddl, identity};
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
@@ -94,7 +95,7 @@ pub fn check_same(pair: &Pair, writer: Side, what: &str) {
 /// Creates the event triggers that give tables without a key a replica identity.
 pub fn identities(pair: &Pair) {
     for (server, publication) in [(&pair.old, TAG.to_owned()), (&pair.new, format!("{TAG}_r"))] {
-        let identities = identity::create(&publication).join(";\n");
+        let identities = identity::create(PgVersion(pair.old.node.major), &publication).join(";\n");
         server.sql(
             "app",
             &format!("SET transaction_read_only = off; SET pgleap.local = internal; {identities}"),
@@ -378,7 +379,7 @@ CREATE PROCEDURE work() LANGUAGE plpgsql AS $$ BEGIN FOR i IN 1..3000 LOOP INSER
 fn pg_repack_and_pg_partman_run_beside_replication() {
     scenario("ddl::pg_repack_and_pg_partman_run_beside_replication", async || {
         let (old, new) = (server("old", 15), server("new", 15));
-        let identities = identity::create(TAG).join(";\n");
+        let identities = identity::create(PgVersion(18), TAG).join(";\n");
         for server in [&old, &new] {
             server.sql("app", NIGHT);
             server.sql("app", &format!("SET pgleap.local = on; {identities}"));

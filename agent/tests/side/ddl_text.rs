@@ -51,7 +51,14 @@ fn statements_are_found_in_any_string() {
     scenario("ddl_text::statements_are_found_in_any_string", async || {
         let server = server("text", 15);
         let client = connect_as(&server.node, "postgres", "app").await.unwrap();
-        let create = ddl::create(TAG, [TAG, TAG], &["follower"], ddl::Policy::Carry, true);
+        let create = ddl::create(
+            pgleap_common::pg_version::PgVersion(server.node.major),
+            TAG,
+            [TAG, TAG],
+            &["follower"],
+            ddl::Policy::Carry,
+            true,
+        );
         client
             .batch_execute(&format!("{}; {create}", statements::create_marker(TAG).join("; ")))
             .await

@@ -61,6 +61,11 @@ pub fn server(name: &str, major: u32) -> Cluster {
 
 /// As [`server`], with more lines of configuration.
 pub fn server_with(name: &str, major: u32, more: &str) -> Cluster {
+    // Runs these tests with another old version.
+    let major = std::env::var("PGLEAP_OLD_MAJOR")
+        .ok()
+        .filter(|_| major == 15)
+        .map_or(major, |other| other.parse().unwrap());
     let bin = binaries(major);
     let mut server = Cluster::start(name, major, &bin, &format!("{CONFIGURATION}\n{more}"));
     server.node.address = "127.0.0.1".into();
@@ -469,12 +474,16 @@ fn publish(server: &Cluster, database: &str, publication: &str, slot: &str, fail
 fn subscribe(server: &Cluster, publisher: &Cluster, database: &str, name: &str, slot: &str, enabled: bool) {
     let quoted = database.replace('\\', "\\\\").replace('\'', "\\'");
     let conninfo = format!("host=127.0.0.1 port={} user=follower dbname='{quoted}'", publisher.node.port);
-    let streaming = if server.node.major >= 16 { ", origin = any" } else { "" };
+    let streaming = match server.node.major {
+        ..14 => "",
+        14 | 15 => ", streaming = on",
+        _ => ", streaming = on, origin = any",
+    };
     server.sql(
         database,
         &format!(
             "SET pgleap.local = on; CREATE SUBSCRIPTION {name} CONNECTION '{}' PUBLICATION {name} WITH (create_slot = false, enabled = false, \
-             copy_data = false, slot_name = '{slot}', streaming = on{streaming})",
+             copy_data = false, slot_name = '{slot}'{streaming})",
             conninfo.replace('\'', "''")
         ),
     );

@@ -4,6 +4,7 @@
 //! directions of replication use the same ones. Each script begins with what it is for.
 
 use super::identity;
+use crate::pg_version::{Feature, PgVersion};
 use crate::quote::{ident, literal};
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
@@ -32,9 +33,10 @@ pub const HANDOVER: &str = "HANDOVER";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 22] = [
+const SCRIPTS: [&str; 23] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
+    include_str!("ddl/versions.sql"),
     include_str!("ddl/text.sql"),
     include_str!("ddl/effects.sql"),
     include_str!("ddl/rewrite.sql"),
@@ -61,7 +63,7 @@ const SCRIPTS: [&str; 22] = [
 const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on SET array_nulls = on \
     SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off SET jit = off \
     SET plan_cache_mode = force_generic_plan SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
-    SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 1 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
+    SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
 
 /// For functions that write statements for the other major version, which has other keywords.
 const PORTABLE: &str = "SET quote_all_identifiers = on";
@@ -145,14 +147,17 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
 /// Creates everything in the marker's schema. `subscriptions` are the names of the operation's subscriptions and
 /// publications. `logins` are the roles as which they connect. Run the script in one transaction.
 pub fn create(
+    version: PgVersion,
     schema: &str,
     subscriptions: [&str; 2],
     logins: &[&str],
     policy: Policy,
     auto_resync: bool,
 ) -> String {
-    fill(format!("{BASE}{}", SCRIPTS.concat()), schema, subscriptions)
+    version
+        .sql(&fill(format!("{BASE}{}", SCRIPTS.concat()), schema, subscriptions))
         .replace("{auto_resync}", &auto_resync.to_string())
+        .replace("{has_access_methods}", &version.has(Feature::TableAccessMethods).to_string())
         .replace("{policy}", &literal(policy.name()))
         .replace("{logins}", &list(logins))
 }
@@ -183,7 +188,11 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
          SET LOCAL session_replication_role = origin; \
          UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
         list_previous_with(subscriptions, true),
-        literal(&fill(script, schema, subscriptions).replace("{auto_resync}", "true"))
+        literal(
+            &fill(script, schema, subscriptions)
+                .replace("{auto_resync}", "true")
+                .replace("{has_access_methods}", "true")
+        )
     )
 }
 
@@ -247,6 +256,7 @@ mod tests {
     #[test]
     fn every_placeholder_is_filled_in() {
         let script = create(
+            PgVersion(15),
             "pgleap_ab12cd",
             ["pgleap_ab12cd", "pgleap_ab12cd_r"],
             &["replicator"],

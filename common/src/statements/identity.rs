@@ -14,6 +14,7 @@
 //! table itself stays free for its owner. The record disappears with the table, is no row that would be
 //! replicated, and needs no lock for which others wait.
 
+use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// How long the trigger waits for a table that others use. Only DROP INDEX CONCURRENTLY makes it wait.
@@ -115,7 +116,7 @@ fn drop_previous_functions(schema: &str) -> String {
 
 /// Creates the event trigger of a publication and everything it needs. Run the statements in one transaction,
 /// before the publication is created.
-pub fn create(publication: &str) -> Vec<String> {
+pub fn create(version: PgVersion, publication: &str) -> Vec<String> {
     let (schema, trigger) = (ident(&schema(publication)), ident(publication));
     // These need functions of their own, because SET LOCAL would last until the application's transaction
     // ends.
@@ -126,12 +127,12 @@ pub fn create(publication: &str) -> Vec<String> {
     vec![
         format!("CREATE SCHEMA {schema}"),
         format!("COMMENT ON SCHEMA {schema} IS {}", literal(COMMENT)),
-        format!("CREATE VIEW {schema}.unusable AS\n{UNUSABLE}"),
+        format!("CREATE VIEW {schema}.unusable AS\n{}", version.sql(UNUSABLE)),
         format!(
             "CREATE FUNCTION {schema}.replace_identity(of_table oid) RETURNS void {quiet} AS $$
 DECLARE t record; noted text[]; comment text;
 BEGIN
-  SELECT u.*, c.reltype INTO t FROM {schema}.unusable u JOIN pg_class c USING (oid) WHERE u.oid = of_table;
+  SELECT u.*, c.reltype INTO t FROM {schema}.unusable u JOIN pg_class c ON c.oid = u.oid WHERE u.oid = of_table;
   IF NOT FOUND THEN RETURN; END IF;
   IF t.wanted IS NULL THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
   EXECUTE format('ALTER TABLE %I.%I REPLICA IDENTITY %s', t.nspname, t.relname, CASE t.wanted WHEN 'f' THEN 'FULL' ELSE 'DEFAULT' END);

@@ -9,6 +9,7 @@ use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::Streams;
 
+use crate::pg_version::{Feature, PgVersion};
 use crate::quote::{conninfo, ident, literal};
 use crate::stream::Stream;
 
@@ -158,14 +159,14 @@ impl Subscription<'_> {
             "connect = false, create_slot = false, enabled = false, copy_data = false, slot_name = {}",
             literal(self.slot).trim_start()
         );
-        if self.major >= 14 {
-            options.push_str(if self.publisher_major >= 14 {
+        if PgVersion(self.major).has(Feature::Streaming) {
+            options.push_str(if PgVersion(self.publisher_major).has(Feature::Streaming) {
                 ", streaming = on"
             } else {
                 ", streaming = off"
             });
         }
-        if self.major >= 16 {
+        if PgVersion(self.major).has(Feature::OriginFilter) {
             options.push_str(", origin = any");
         }
         options
@@ -181,7 +182,7 @@ pub const PUBLISHABLE: &str = "SELECT c.oid, n.nspname::text, c.relname::text FR
 /// skipped no change yet.
 pub fn follow_tables(subscription: &str) -> String {
     format!(
-        "INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT s.oid, t.oid, 'r', NULL \
+        "INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT s.oid, t.oid, 'r', '0/0' \
          FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid CROSS JOIN LATERAL (SELECT p.oid FROM ({PUBLISHABLE}) AS p \
          EXCEPT SELECT r.srrelid FROM pg_subscription_rel r WHERE r.srsubid = s.oid) AS t \
          WHERE s.subname::text = {} AND d.datname = current_database()",
@@ -235,6 +236,14 @@ pub fn advance_origin(subscription: &str, lsn: &str) -> String {
 /// Enables or disables a subscription.
 pub fn set_subscription(name: &str, enabled: bool) -> String {
     format!("ALTER SUBSCRIPTION {} {}", ident(name), if enabled { "ENABLE" } else { "DISABLE" })
+}
+
+/// The `wal_status` of the row `s` of `pg_replication_slots`, or an empty text. Before version 13, no slot loses WAL.
+#[macro_export]
+macro_rules! wal_status {
+    () => {
+        "coalesce(to_jsonb(s) ->> 'wal_status', CASE WHEN restart_lsn IS NULL THEN '' ELSE 'reserved' END)"
+    };
 }
 
 #[cfg(test)]

@@ -88,6 +88,7 @@ audited! {
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     CancelRequest: |_| "cancel", |r: &Self| r.name.clone(), @request_id;
     RetryRequest: |_| "retry", |r: &Self| r.name.clone(), @request_id;
+    ConvertRequest: |_| "convert", |r: &Self| r.name.clone(), |r: &Self| r.node.clone(), @request_id;
     AbandonRequest: |_| "abandon", |r: &Self| r.name.clone(), |r: &Self| format!("host {}", r.host), @request_id;
     SwitchReadsRequest: |_| "switch-reads", |r: &Self| r.name.clone(), |r: &Self| format!("{} %", r.percent), @request_id;
     TrySwitchoverRequest: |r: &Self| if r.to() == Side::Old { "reverse --dry-run" } else { "switchover --dry-run" }, |r: &Self| r.name.clone(), |r: &Self| r.accept.join(", ");

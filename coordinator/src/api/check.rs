@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{Finished, finished, step_event};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckEvent, CheckRequest, CheckSummary, Finding, check_event};
@@ -18,8 +17,7 @@ use super::operation_check::{Inputs, evaluate};
 use super::{Api, Events};
 use crate::explain::explain_status;
 use pgleap_core::check::owners::Owners;
-use pgleap_core::check::{Facts, rehearsal, run};
-use pgleap_core::codes::{Occasion, shown};
+use pgleap_core::check::{Facts, rehearsal, run, tally};
 use pgleap_core::fleet::ClusterSpec;
 use pgleap_core::state::{Operation, Status as Lifecycle};
 
@@ -168,16 +166,7 @@ impl Run {
     }
 
     async fn finding(&mut self, mut finding: Finding) -> Option<()> {
-        if finding.severity() != Severity::Ok && finding.code.is_empty() {
-            finding.code = shown(Occasion::Check(&finding.check), &Diagnostic::unspecified(&finding.message));
-        }
-        let CheckSummary { ok, notes, warnings, errors, .. } = &mut self.summary;
-        *match finding.severity() {
-            Severity::Ok => ok,
-            Severity::Note => notes,
-            Severity::Warning => warnings,
-            Severity::Error => errors,
-        } += 1;
+        tally(&mut self.summary, &mut finding);
         self.send(check_event::Kind::Finding(finding)).await
     }
 

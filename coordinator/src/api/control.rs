@@ -1,8 +1,9 @@
-//! `cancel`, `retry` and `abandon`.
+//! `cancel`, `retry`, `convert` and `abandon`.
 
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{
-    AbandonReply, AbandonRequest, CancelReply, CancelRequest, CarriedRows, RetryReply, RetryRequest,
+    AbandonReply, AbandonRequest, CancelReply, CancelRequest, CarriedRows, ConvertReply, ConvertRequest,
+    RetryReply, RetryRequest,
 };
 use pgleap_proto::traffic::StrayRows;
 use pgleap_proto::{Code, Diagnostic};
@@ -131,5 +132,17 @@ impl Api {
             })
             .await?;
         Ok(AbandonReply { operation })
+    }
+
+    pub(super) async fn convert_member(
+        &self,
+        peer: &Peer,
+        request: ConvertRequest,
+    ) -> Result<ConvertReply, Status> {
+        let ConvertRequest { name, node, request_id } = request;
+        let convert = |operation| Command::ConvertMember { operation, node };
+        Ok(ConvertReply {
+            operation: self.propose_for(peer, Target::Operation(&name), &request_id, convert).await?,
+        })
     }
 }

@@ -62,12 +62,12 @@ use pgleap_proto::fleet::fleet_server::Fleet;
 use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, Blocker,
     CancelReply, CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest,
-    DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest, FinishReply, FinishRequest,
-    HeldClients, HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply, PlanRequest, ProceedReply,
-    ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply, SetDatabaseRequest,
-    ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply, StartRolloutRequest,
-    StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest,
-    TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
+    ConvertReply, ConvertRequest, DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest,
+    FinishReply, FinishRequest, HeldClients, HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply,
+    PlanRequest, ProceedReply, ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply,
+    SetDatabaseRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
+    StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply,
+    SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -245,6 +245,12 @@ impl Fleet for Api {
     ) -> Result<Response<SetDatabaseReply>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "change the replicated databases").await?;
         let result = self.change_database(&caller, request).await;
+        caller.answer(result).await
+    }
+
+    async fn convert(&self, request: Request<ConvertRequest>) -> Result<Response<ConvertReply>, Status> {
+        let (caller, request) = self.audit.admit(request, CHANGE, "convert a member").await?;
+        let result = self.convert_member(&caller.peer, request).await;
         caller.answer(result).await
     }
 

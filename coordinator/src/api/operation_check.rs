@@ -58,6 +58,9 @@ pub(super) struct Inputs<'s> {
 /// the preconditions that still matter.
 pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Finding> {
     let names = if operation.traffic.writer == Side::Old { &BEFORE_SWITCHOVER[..] } else { &ALWAYS };
+    // Members that have left have no Patroni any more.
+    let names =
+        &Vec::from_iter(names.iter().copied().filter(|name| *name != "patroni" || !operation.plan.borrows()));
     let health = Health { operation, servers: servers(inputs), traffic: inputs.traffic };
     let mut findings = vec![operation_finding(operation)];
     for (check, issues) in [
@@ -111,7 +114,7 @@ fn operation_finding(operation: &Operation) -> Finding {
 fn servers<'s>(inputs: &Inputs<'s>) -> BTreeMap<&'s str, &'s ServerFacts> {
     let view = View::new(inputs.cluster, inputs.facts);
     let old = view.old.iter().filter_map(|node| Some((node.spec.name.as_str(), node.server()?)));
-    let new = view.new.iter().filter_map(|node| {
+    let new = view.new.iter().chain(&view.later).filter_map(|node| {
         // Before the upgrade the seed listens at this address, afterwards the new node.
         let facts = node.node.or(node.seed).filter(|facts| facts.running)?;
         Some((node.spec.name.as_str(), facts.server.as_ref()?))

@@ -28,6 +28,12 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
                 "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is permanently fenced",
                 nodes(Side::New)
             );
+            let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
+            let text = if has_port {
+                format!("{text}; the primary now uses port {}", operation.plan.final_primary_port())
+            } else {
+                text
+            };
             (text, manual_tasks(operation, topology.as_ref()))
         }
         (Status::Finished, Side::Old) => {
@@ -92,7 +98,11 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
 /// What to do about the servers of the retired cluster.
 fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
     let stopped = operation.traffic.finish.as_ref().is_some_and(|order| order.decommission);
-    if stopped {
+    if operation.plan.borrows()
+        || operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.remove_old)
+    {
+        "the old data is removed from the hosts of the new nodes: remove the old services and their configuration".to_owned()
+    } else if stopped {
         format!(
             "the {side} servers ({nodes}) are stopped: disable their automatic start; their data directories remain"
         )
@@ -147,11 +157,13 @@ mod tests {
         operation.abandoned.insert("db4".into());
         add("without a host", &operation);
         operation.status = Status::Finished;
-        operation.traffic.finish = Some(FinishOrder { decommission: false, by: "alice".into() });
+        operation.traffic.finish =
+            Some(FinishOrder { takeover: Default::default(), decommission: false, by: "alice".into() });
         add("finished on the old cluster", &operation);
         operation.traffic.writer = Side::New;
         add("finished on the new cluster", &operation);
-        operation.traffic.finish = Some(FinishOrder { decommission: true, by: "alice".into() });
+        operation.traffic.finish =
+            Some(FinishOrder { takeover: Default::default(), decommission: true, by: "alice".into() });
         add("with --decommission", &operation);
         pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &report);
     }

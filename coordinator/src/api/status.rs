@@ -382,6 +382,12 @@ pub(super) fn next(operation: &Operation) -> String {
         Lifecycle::Ready if operation.plan.traffic_topology().is_none() => {
             format!("pgleap cancel {id}   (undoes everything; its plan does not support a switchover)")
         }
+        Lifecycle::Ready if operation.plan.steps.iter().any(|step| operation.is_converting(step)) => {
+            format!("pgleap watch {id}   (a member is being converted)")
+        }
+        Lifecycle::Ready if operation.convertible().next().is_some() => format!(
+            "pgleap convert {cluster}   (gives the new cluster a standby; or roll back: pgleap reverse {cluster})"
+        ),
         Lifecycle::Ready if operation.rehearsal => {
             format!(
                 "pgleap cancel {id}   (or make it a real upgrade: pgleap start {cluster} --from-rehearsal)"

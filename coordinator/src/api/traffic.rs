@@ -172,7 +172,8 @@ impl Api {
         peer: &Peer,
         request: FinishRequest,
     ) -> Result<FinishReply, Status> {
-        let FinishRequest { name, decommission, request_id, stay_on, accept } = request;
+        let FinishRequest { name, decommission, request_id, stay_on, accept, take_port, remove_old } =
+            request;
         dependents::validate_accept(&accept).map_err(invalid)?;
         let state = self.raft.read().await.map_err(refused)?.state;
         // The request is repeated after it succeeded: return the same reply, whatever the operation's state.
@@ -187,6 +188,7 @@ impl Api {
             .propose_for(peer, Target::Operation(&name), &request_id, |operation| Command::Finish {
                 operation,
                 decommission,
+                takeover: pgleap_core::state::Takeover { take_port, remove_old },
             })
             .await?;
         Ok(FinishReply { operation })

@@ -238,6 +238,8 @@ async fn switchover_rollback_switchover_and_finish() {
     let finish = FinishRequest {
         name: "ledger".into(),
         decommission: true,
+        take_port: false,
+        remove_old: false,
         request_id: "f-1".into(),
         ..FinishRequest::default()
     };

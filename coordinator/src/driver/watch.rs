@@ -126,6 +126,12 @@ impl WatchTask {
         loop {
             let known = self.context.known().filter(|known| Some(known.status_since) == since);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
+            // A member has been converted.
+            if known.plan.borrows()
+                && known.plan.traffic_topology().is_some_and(|now| now.nodes != self.topology.nodes)
+            {
+                return;
+            }
             let writer = known.traffic.writer;
             let observations =
                 join_all(self.topology.nodes.iter().map(|(side, at)| self.observation(*side, at))).await;

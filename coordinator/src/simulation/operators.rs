@@ -129,7 +129,11 @@ impl Operator {
                 Status::Ready if stays => return true,
                 Status::Ready => match operation.traffic.writer {
                     Side::Old if self.sim.chance(0.5) => Some(Command::Cancel { operation: id }),
-                    _ => Some(Command::Finish { operation: id, decommission: self.sim.chance(0.5) }),
+                    _ => Some(Command::Finish {
+                        operation: id,
+                        takeover: Default::default(),
+                        decommission: self.sim.chance(0.5),
+                    }),
                 },
                 _ if heals::at_rest(&operation) => return true,
                 _ => None,
@@ -193,9 +197,11 @@ impl Operator {
                     Some(Command::SetReads { operation: id, percent: rng.random_range(0..=100) })
                 }
                 Status::Ready if roll < 80 => Some(Command::Cancel { operation: id }),
-                Status::Ready if roll < 83 => {
-                    Some(Command::Finish { operation: id, decommission: rng.random_bool(0.5) })
-                }
+                Status::Ready if roll < 83 => Some(Command::Finish {
+                    operation: id,
+                    takeover: Default::default(),
+                    decommission: rng.random_bool(0.5),
+                }),
                 Status::Switching if roll < 10 => Some(Command::Cancel { operation: id }),
                 _ => None,
             }

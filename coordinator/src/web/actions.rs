@@ -170,6 +170,8 @@ impl Action {
                 let request = FinishRequest {
                     name,
                     decommission: false,
+                    take_port: false,
+                    remove_old: false,
                     request_id,
                     stay_on: majors(status).0,
                     accept,

@@ -26,7 +26,7 @@ pub struct Facts {
 /// The request for each host's agent (by host name) about this cluster.
 ///
 /// [`View`] relies on the order of nodes in a request: first the old nodes, then for each new node its seed
-/// and the node itself.
+/// and the node itself, then the nodes that replace old members.
 pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
     let mut requests: BTreeMap<String, InspectRequest> = BTreeMap::new();
     for host in cluster.agents().into_keys() {
@@ -76,6 +76,12 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
         add_query(&node.host, seed);
         add_query(&node.host, new);
     }
+    for node in &cluster.new.later {
+        add_query(
+            &node.host,
+            NodeQuery { node: Some(cluster.served_node(node)), expect_absent: true, ..NodeQuery::default() },
+        );
+    }
     requests
 }
 
@@ -89,6 +95,8 @@ pub struct View<'a> {
     pub old: Vec<OldView<'a>>,
     /// The new nodes in the order of the fleet file. The first becomes the new primary.
     pub new: Vec<NewView<'a>>,
+    /// The nodes that replace old members. They have no seed.
+    pub later: Vec<NewView<'a>>,
     /// Which operation or cluster needs what is on the hosts.
     pub owners: &'a Owners,
 }
@@ -130,7 +138,13 @@ impl<'a> View<'a> {
             let (seed, node) = (take(&spec.host), take(&spec.host));
             new.push(NewView { spec, seed, node });
         }
-        View { cluster, facts, old, new, owners: &NO_OWNERS }
+        let later = cluster
+            .new
+            .later
+            .iter()
+            .map(|spec| NewView { spec, seed: None, node: take(&spec.host) })
+            .collect();
+        View { cluster, facts, old, new, later, owners: &NO_OWNERS }
     }
 
     /// The old node that runs and is not in recovery. None: there is no such node, or more than one.
@@ -144,10 +158,13 @@ impl<'a> View<'a> {
         self.leader().and_then(OldView::server)
     }
 
-    /// The old node that the new primary is cloned from: the one from which its seed already streams, else the
+    /// The old node that the new primary is cloned from: the one from which its seed already streams, else the one on its host, else the
     /// first replica that streams, else the primary.
     pub fn upstream(&self) -> Option<&OldView<'a>> {
         let leader = self.leader()?;
+        if self.cluster.borrows() {
+            return Some(leader);
+        }
         let adopted = self.new.first().and_then(NewView::seed_server).and_then(|server| {
             self.old.iter().find(|old| {
                 server.upstream_host == old.spec.address && server.upstream_port == u32::from(old.spec.port)
@@ -158,7 +175,11 @@ impl<'a> View<'a> {
             s.in_recovery && !s.upstream_host.is_empty() && Some(s.system_identifier) == identity
         };
         let replica = || self.old.iter().find(|old| old.server().is_some_and(usable));
-        Some(adopted.or_else(replica).unwrap_or(leader))
+        let neighbor = self.cluster.new_leader().and_then(|node| self.cluster.neighbor(node));
+        let neighbor = self.old.iter().find(|old| {
+            Some(old.spec) == neighbor && (old.spec == leader.spec || old.server().is_some_and(usable))
+        });
+        Some(adopted.or(neighbor).or_else(replica).unwrap_or(leader))
     }
 
     /// Whether Patroni already runs the seed as a standby cluster, so that pgleap does not create one.

@@ -12,6 +12,7 @@ pub mod owners;
 mod ready;
 mod rehearsal;
 mod releases;
+mod sql_only;
 mod waivers;
 
 pub use checks::{TABLE, files_needed};
@@ -19,14 +20,12 @@ pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
-pub use evaluate::{Check, Problem, Verdict, run, run_some};
+pub use evaluate::{Check, Problem, Verdict, run, run_some, tally};
 pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 pub use logins::Logins;
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;
-
-/// The first major in which standbys can keep copies of logical slots.
-pub const FAILOVER_SLOTS: u32 = 17;
+pub use sql_only::run_on_server;
 
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]

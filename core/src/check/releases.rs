@@ -2,11 +2,11 @@
 //! something into the catalogs that a newer major of an older set does not understand.
 
 /// The sets, oldest first, each with its date and the minor of each major. The dates come from the release
-/// notes. The last set is incomplete: not all of its minors are known.
+/// notes. The last set is incomplete: not all of its minors are known. The final release of 11 is older than its set.
 const SETS: &[(&str, &[(u32, u32)])] = &[
-    ("2024-08-08", &[(13, 16), (14, 13), (15, 8), (16, 4)]),
-    ("2024-11-14", &[(13, 17), (14, 14), (15, 9), (16, 5), (17, 1)]),
-    ("2024-11-21", &[(13, 18), (14, 15), (15, 10), (16, 6), (17, 2)]),
+    ("2024-08-08", &[(11, 22), (12, 20), (13, 16), (14, 13), (15, 8), (16, 4)]),
+    ("2024-11-14", &[(12, 21), (13, 17), (14, 14), (15, 9), (16, 5), (17, 1)]),
+    ("2024-11-21", &[(12, 22), (13, 18), (14, 15), (15, 10), (16, 6), (17, 2)]),
     ("2025-02-13", &[(13, 19), (14, 16), (15, 11), (16, 7), (17, 3)]),
     ("2025-02-20", &[(13, 20), (14, 17), (15, 12), (16, 8), (17, 4)]),
     ("2025-05-08", &[(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)]),

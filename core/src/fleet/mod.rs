@@ -55,7 +55,12 @@ fn read(toml: &str, source: &str, new: bool) -> Result<FleetSpec, FleetError> {
     }
     let faults = reader.into_faults();
     match spec {
-        Some(spec) if faults.is_empty() => Ok(spec),
+        Some(mut spec) if faults.is_empty() => {
+            for new in spec.clusters.iter_mut().map(|cluster| &mut cluster.new) {
+                new.later = new.nodes.extract_if(.., |node| node.replace.is_some()).collect();
+            }
+            Ok(spec)
+        }
         _ => Err(FleetError { source: source.to_owned(), faults }),
     }
 }

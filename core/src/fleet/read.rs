@@ -11,14 +11,12 @@ use super::spec::{
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
 };
 use super::waiver::waiver;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::traffic::Streams;
 
 /// The default of Debian's packages and of the PostgreSQL project's own.
 const SOCKET_DIR: &str = "/var/run/postgresql";
 const PORT: u16 = 5432;
-/// The oldest major with everything that pgleap needs. 13 has `FOR ALL TABLES` publications of partitioned
-/// tables and cascading slots. Older majors are neither supported nor tested.
-const OLDEST_MAJOR: u64 = 13;
 /// Well beyond any planned major, so a larger number must be a mistake.
 const NEWEST_MAJOR: u64 = 40;
 
@@ -74,7 +72,19 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
 }
 
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
-    let version = small(section.number("version", OLDEST_MAJOR, NEWEST_MAJOR, "15"));
+    let oldest = PgVersion::OLDEST_SOURCE.0;
+    let version = match section.peek_number("version").and_then(|major| PgVersion(major).unsupported_source())
+    {
+        Some(reason) if section.has_refused("version") => {
+            section.fault(
+                "version",
+                reason,
+                format!("Upgrade to PostgreSQL {oldest} or later with pg_upgrade first."),
+            );
+            0
+        }
+        _ => small(section.number("version", oldest.into(), NEWEST_MAJOR, "15")),
+    };
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/15/bin\"");
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
     let replication = section.section(
@@ -160,7 +170,7 @@ fn old_node(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldNodeSpec {
 }
 
 fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) -> NewSpec {
-    let version = small(section.number("version", OLDEST_MAJOR, NEWEST_MAJOR, "18"));
+    let version = small(section.number("version", PgVersion::OLDEST_TARGET.0.into(), NEWEST_MAJOR, "18"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/18/bin\"");
     let is_move = version > 0 && version == old.version;
     let old_bin_dir = section
@@ -171,6 +181,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
     let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
     let patroni = patroni(section.section("patroni", None), true);
     let synchronous_standbys = section.optional_number("synchronous_standbys", 1, 64).map_or(0, small);
+    let enable_checksums = section.optional_truth("enable_checksums");
     let archive = section.optional_text("archive", "\"ledger18\"").unwrap_or_default();
     let nodes =
         section.sections("node", Some("Add a [[cluster.new.node]]. The first becomes the new primary."));
@@ -191,6 +202,8 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
         synchronous_standbys,
         archive,
         nodes,
+        later: Vec::new(),
+        enable_checksums,
     }
 }
 
@@ -199,7 +212,8 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
 fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_move: bool) -> NewNodeSpec {
     let Common { name, host, agent, address, port, socket_dir } = common(&mut section, hosts);
     let seed_example = "\"/var/lib/postgresql/15/ledger\"";
-    let seed_dir = if is_move {
+    let [borrow, replace] = ["borrow", "replace"].map(|key| section.optional_text(key, "\"ledger-old-3\""));
+    let seed_dir = if is_move || replace.is_some() {
         section.optional_path("seed_dir", seed_example)
     } else {
         Some(section.required_path("seed_dir", seed_example))
@@ -227,6 +241,8 @@ fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_move: bool) -> 
         seed_config_file,
         rest,
         tablespaces,
+        borrow,
+        replace,
     }
 }
 

@@ -145,6 +145,11 @@ impl<'r, 't> Section<'r, 't> {
         fits
     }
 
+    /// The value of a key if it is a whole number, without reporting faults.
+    pub(super) fn peek_number(&self, key: &str) -> Option<u32> {
+        self.table?.get(key)?.get_ref().as_integer()?.as_str().parse().ok()
+    }
+
     /// Reads a required whole number. 0 after a fault.
     pub(super) fn number(&mut self, key: &'static str, least: u64, most: u64, example: &str) -> u64 {
         let there = self.table.is_some_and(|table| table.contains_key(key));

@@ -171,6 +171,12 @@ pub struct NewSpec {
     pub archive: String,
     /// The nodes. The first becomes the new primary.
     pub nodes: Vec<NewNodeSpec>,
+    /// The nodes that replace old members after the switchover. They are not in `nodes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub later: Vec<NewNodeSpec>,
+    /// Data checksums are enabled, even if the old cluster has none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enable_checksums: bool,
 }
 
 /// One node of the new cluster: first a seed of the old major, then the new node itself.
@@ -202,6 +208,12 @@ pub struct NewNodeSpec {
     pub rest: String,
     /// The tablespaces whose path differs from that on the old nodes.
     pub tablespaces: Vec<TablespaceSpec>,
+    /// The old member whose data directory becomes the seed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub borrow: Option<String>,
+    /// The old member that is removed to make room for this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replace: Option<String>,
 }
 
 /// The path of one tablespace.
@@ -355,6 +367,31 @@ impl ClusterSpec {
     /// The node that becomes the new primary. A parsed cluster always has one.
     pub fn new_leader(&self) -> Option<&NewNodeSpec> {
         self.new.nodes.first()
+    }
+
+    /// The old node on the same host that corresponds to a new node. Several on one host correspond in their order.
+    pub fn neighbor(&self, node: &NewNodeSpec) -> Option<&OldNodeSpec> {
+        let mut here = self.old.nodes.iter().filter(|old| old.host == node.host);
+        match node.borrow.as_ref().or(node.replace.as_ref()) {
+            Some(name) => here.find(|old| old.name == *name),
+            None => here.nth(
+                self.new
+                    .nodes
+                    .iter()
+                    .filter(|new| new.host == node.host)
+                    .position(|new| new.name == node.name)?,
+            ),
+        }
+    }
+
+    /// Whether members of the old cluster become the first new nodes.
+    pub fn borrows(&self) -> bool {
+        self.new.nodes.iter().any(|node| node.borrow.is_some())
+    }
+
+    /// Whether this old node leaves its cluster at the start.
+    pub fn is_borrowed(&self, old: &OldNodeSpec) -> bool {
+        self.new.nodes.iter().any(|node| node.borrow.as_ref() == Some(&old.name))
     }
 
     /// The nodes that become the new standbys.

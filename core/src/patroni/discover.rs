@@ -54,6 +54,9 @@ pub struct ImportedCluster {
     pub hba: String,
     /// What a user should know, check or fill in.
     pub notes: Vec<String>,
+    /// Locations of the tablespaces. Patroni does not report them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tablespaces: Vec<String>,
 }
 
 /// One member.

@@ -2,6 +2,7 @@
 //! cluster's part of a fleet file. The command line sends the requests.
 
 mod discover;
+mod same_hosts;
 mod write;
 
 #[cfg(test)]
@@ -10,4 +11,5 @@ mod tests;
 pub use pgleap_common::patroni::{Config, ConfigError};
 
 pub use discover::{ImportedCluster, ImportedMember, Sources, discover};
-pub use write::toml;
+pub use same_hosts::SameHosts;
+pub use write::{toml, toml_with};

@@ -283,3 +283,38 @@ fn a_rest_key_and_the_section_go_together() {
     let wrong = part.replace("https://[fd00::2]:8008", "ftp://x");
     assert!(faults(&wrong).contains("is not the address"));
 }
+
+fn on_same_hosts(borrow: bool) -> String {
+    let mut imported = discover(&responses()).unwrap();
+    (imported.bin_dir, imported.replicator) = ("/usr/pgsql-15/bin".into(), "replicator".into());
+    for member in &mut imported.members {
+        member.data_dir = format!("/srv/{}/15/data", member.name);
+    }
+    super::toml_with(&imported, "test", Some(&super::SameHosts { major: 18, borrow, ..Default::default() }))
+}
+
+#[test]
+fn import_writes_a_whole_fleet_file_for_the_same_hosts() {
+    for (borrow, later) in [(false, 0), (true, 1)] {
+        let cluster = fleet::parse_new(&on_same_hosts(borrow), "test").unwrap().clusters.remove(0);
+        let new = &cluster.new;
+        assert_eq!(
+            (new.bin_dir.as_str(), new.nodes[0].data_dir.as_str()),
+            ("/usr/pgsql-18/bin", "/srv/o2/18/data")
+        );
+        assert_eq!((cluster.borrows(), new.nodes.len(), new.later.len()), (borrow, 2 - later, later));
+    }
+}
+
+#[test]
+fn unsafe_declarations_are_refused() {
+    for (from, to, expected) in [
+        ("replace = \"o1\"", "replace = \"o2\"", "another new node uses it"),
+        ("borrow =", "replace =", "the first new node must borrow"),
+        ("version = 18", "version = 18\nsynchronous_standbys = 1", "fewer standbys"),
+        ("version = 15", "version = 10", "does not replicate TRUNCATE"),
+    ] {
+        let error = fleet::parse_new(&on_same_hosts(true).replace(from, to), "test").unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use super::SameHosts;
 use super::discover::{ImportedCluster, ImportedMember};
 use crate::fleet::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
@@ -13,19 +14,33 @@ const AGENT_PORT: u16 = 7432;
 /// The TOML text. An unknown value is written as a comment, so that `fleet apply` reports the key until the
 /// operator fills it in.
 pub fn toml(imported: &ImportedCluster, source: &str) -> String {
+    toml_with(imported, source, None)
+}
+
+/// As [`toml()`]. With `new`, the text is a whole fleet file.
+pub fn toml_with(imported: &ImportedCluster, source: &str, new: Option<&SameHosts>) -> String {
     let mut out = String::new();
     // Writing to a string cannot fail.
-    let _ = write(&mut out, imported, source);
+    let _ = write(&mut out, imported, source, new);
     out
 }
 
-fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt::Result {
+fn write(
+    out: &mut String,
+    imported: &ImportedCluster,
+    source: &str,
+    new: Option<&SameHosts>,
+) -> std::fmt::Result {
     writeln!(
         out,
         "# Cluster {}, imported from {source}. Review it, fill in the commented keys, and add",
         imported.scope
     )?;
-    writeln!(out, "# [fleet] and the new cluster. Then run: pgleap fleet apply FILE")?;
+    writeln!(
+        out,
+        "# {}. Then run: pgleap fleet apply FILE",
+        if new.is_some() { "the poolers" } else { "[fleet] and the new cluster" }
+    )?;
     if !imported.patroni_versions.is_empty() {
         writeln!(out, "# Patroni {}", imported.patroni_versions.join(", "))?;
     }
@@ -34,6 +49,9 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
     }
     for note in &imported.notes {
         writeln!(out, "# NOTE: {}", note.replace('\n', " "))?;
+    }
+    if new.is_some() {
+        writeln!(out, "\n[fleet]\nname = {}", quoted(&valid_name(&imported.scope, '_', MAX_LABEL_LENGTH)))?;
     }
     // Members with the same address share a host, because they share its agent.
     let mut hosts: Vec<(&str, String)> = Vec::new();
@@ -90,11 +108,14 @@ fn write(out: &mut String, imported: &ImportedCluster, source: &str) -> std::fmt
     if !imported.without_patroni {
         writeln!(out, "\n[cluster.old.patroni]\nscope = {}", quoted(&imported.scope))?;
     }
-    for (member, name, host) in nodes {
-        node(out, member, &name, &host)?;
+    for (member, name, host) in &nodes {
+        node(out, member, name, host)?;
         if !imported.without_patroni {
             key(out, "rest", &member.rest, "http://10.0.0.1:8008", "")?;
         }
+    }
+    if let Some(new) = new {
+        return new.write(out, imported, nodes);
     }
     let new = if imported.major == 0 { 18 } else { imported.major.max(17) + 1 };
     writeln!(
@@ -146,13 +167,19 @@ fn node(out: &mut String, member: &ImportedMember, name: &str, host: &str) -> st
     Ok(())
 }
 
-fn key(out: &mut String, key: &str, value: &str, example: &str, comment: &str) -> std::fmt::Result {
+pub(super) fn key(
+    out: &mut String,
+    key: &str,
+    value: &str,
+    example: &str,
+    comment: &str,
+) -> std::fmt::Result {
     if value.is_empty() {
         return writeln!(out, "# {key} = {}   # unknown; fill it in", quoted(example));
     }
     writeln!(out, "{key} = {}{comment}", quoted(value))
 }
 
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }

@@ -4,6 +4,7 @@
 mod convert;
 mod replicate;
 mod route;
+mod same_host;
 mod seed;
 mod upgrade;
 
@@ -21,6 +22,7 @@ use crate::fleet::{NewNodeSpec, OldNodeSpec};
 pub(super) use convert::*;
 pub(super) use replicate::*;
 pub(super) use route::*;
+pub(super) use same_host::*;
 pub(super) use seed::*;
 pub(super) use upgrade::*;
 

@@ -78,6 +78,12 @@ pub fn bind(
             enable.target_lsn = sources.target_lsn()?;
             enable.slots = sources.slots()?;
         }
+        Some(Kind::EnableChecksums(enable))
+            if sources.id(Phase::Upgrade, "verify_relink", Each::Replica).is_ok() =>
+        {
+            enable.is_replaced = !sources.verified()?
+        }
+        Some(Kind::TakePort(take)) => take.primary_port = plan.final_primary_port(),
         Some(Kind::CatchUp(catch_up)) => catch_up.slots = sources.slots()?,
         Some(Kind::Validate(validate)) => validate.slots = sources.slots()?,
         _ => {}

@@ -81,6 +81,9 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
     let new_leader = cluster.new_leader().ok_or("the new cluster has no nodes")?;
     let leader = view.leader().ok_or("the old cluster does not have exactly one running primary")?;
     let server = leader.server().ok_or("the old primary is not running")?;
+    if cluster.is_borrowed(leader.spec) {
+        return Err(format!("node {} is the primary, and cannot be borrowed", leader.spec.name));
+    }
     let upstream = view.upstream().unwrap_or(leader);
     if let Some(unknown) =
         server.databases.iter().find(|db| db.allow_connections && !db.connect_error.is_empty())
@@ -126,6 +129,7 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
 
 fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
     let new = cluster.new.nodes.iter().map(Subject::New);
+    let old = cluster.old.nodes.iter().filter(|node| !cluster.is_borrowed(node));
     let handed_over = cluster.new.patroni.is_some();
     let seeded = cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty());
     match row.each {
@@ -137,7 +141,23 @@ fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
         Each::ReplicaToPatroni => new.skip(1).filter(|_| handed_over).collect(),
         Each::LeaderByPatroni => new.take(usize::from(seeded)).collect(),
         Each::ReplicaByPatroni => new.skip(1).filter(|_| seeded).collect(),
-        Each::Old => cluster.old.nodes.iter().map(Subject::Old).collect(),
+        Each::Old => old.map(Subject::Old).collect(),
+        Each::Retired => old
+            .filter(|old| !cluster.new.later.iter().any(|new| cluster.neighbor(new) == Some(old)))
+            .map(Subject::Old)
+            .collect(),
+        Each::BorrowedLeader => new.take(usize::from(cluster.borrows())).collect(),
+        Each::BorrowedReplica => new.skip(1).filter(|_| cluster.borrows()).collect(),
+        Each::Replacing => cluster.new.later.iter().map(Subject::New).collect(),
+        Each::BesideOld => cluster
+            .new
+            .nodes
+            .iter()
+            .chain(&cluster.new.later)
+            .filter(|node| cluster.neighbor(node).is_some())
+            .map(Subject::New)
+            .collect(),
+        Each::WithChecksums => new.filter(|_| cluster.new.enable_checksums).collect(),
         Each::Pooler => cluster.poolers.iter().map(Subject::Pooler).collect(),
         Each::Balancer => cluster.balancers.iter().map(Subject::Balancer).collect(),
     }

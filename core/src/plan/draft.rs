@@ -1,11 +1,11 @@
 //! The input for a plan's steps: the declarations of the fleet file, completed from the facts.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni, TablespaceMap};
 use pgleap_proto::step::{DatabaseSlot, Durability, Moved};
 use pgleap_proto::traffic::{Cluster, Leader, SideDatabase};
 
-use crate::check::FAILOVER_SLOTS;
 use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 use crate::names::slot_of_node;
 
@@ -55,17 +55,24 @@ impl Draft<'_> {
     /// A former primary must not keep serving them after a failover, because it would then be unknown what the
     /// subscriptions have received.
     pub fn publisher(&self) -> Conninfo {
-        let primary = if self.cluster.old.version >= FAILOVER_SLOTS { "primary" } else { "" };
+        let primary =
+            if PgVersion(self.cluster.old.version).has(Feature::FailoverSlots) { "primary" } else { "" };
         Conninfo { target_session_attrs: primary.to_owned(), ..self.cluster.reach_old(self.old_leader) }
     }
 
     /// As [`Draft::publisher`], for reverse replication. The libpq of version 13 cannot ask for a primary.
     pub fn reverse_publisher(&self, node: &NewNodeSpec) -> Conninfo {
-        let is_needed = self.cluster.new.version >= FAILOVER_SLOTS && self.cluster.old.version >= 14;
+        let is_needed = PgVersion(self.cluster.new.version).has(Feature::FailoverSlots)
+            && PgVersion(self.cluster.old.version).has(Feature::TargetPrimary);
         Conninfo {
             target_session_attrs: if is_needed { "primary" } else { "" }.to_owned(),
             ..self.cluster.reach_back(node)
         }
+    }
+
+    /// The old node on the host of a new node.
+    pub fn neighbor(&self, node: &NewNodeSpec) -> Option<Node> {
+        self.cluster.neighbor(node).map(|old| self.cluster.old_node(old))
     }
 
     pub fn leader_seed(&self) -> Node {
@@ -157,7 +164,7 @@ impl Draft<'_> {
 
     /// Whether the slots for reverse replication are failover slots.
     pub fn has_reverse_failover_slots(&self) -> bool {
-        self.cluster.new.version >= FAILOVER_SLOTS
+        PgVersion(self.cluster.new.version).has(Feature::FailoverSlots)
     }
 
     /// The database in which the new standbys synchronize those slots. None: they do not.

@@ -10,7 +10,13 @@ pub fn present(plan: &Plan) -> PlanReply {
         cluster: plan.cluster.clone(),
         old_major: plan.old_major,
         new_major: plan.new_major,
-        steps: plan.steps.iter().filter(|step| step.finish.ends().is_none()).map(step).collect(),
+        stages: Vec::new(),
+        steps: plan
+            .steps
+            .iter()
+            .filter(|step| step.finish.ends().is_none() || step.conversion().is_some())
+            .map(step)
+            .collect(),
     }
 }
 

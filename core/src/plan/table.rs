@@ -52,8 +52,20 @@ pub enum Each {
     Replica,
     /// One step for each new node, including the primary.
     New,
-    /// One step for each old node.
+    /// One step for each old node that is not borrowed.
     Old,
+    /// One step for each old node that is neither borrowed nor replaced.
+    Retired,
+    /// One step for the new primary, only if it is borrowed.
+    BorrowedLeader,
+    /// One step for each new standby that is borrowed.
+    BorrowedReplica,
+    /// One step for each new node that replaces an old member.
+    Replacing,
+    /// One step for each new node on the host of an old node.
+    BesideOld,
+    /// One step for each new node, only if data checksums are to be enabled.
+    WithChecksums,
     /// One step, only if Patroni manages the old cluster.
     UnderPatroni,
     /// One step for the new primary, only if Patroni will manage the new cluster.
@@ -119,7 +131,8 @@ impl Row {
     /// The row with this phase and name that generates a step for the new primary, either always or if Patroni
     /// creates the seed.
     pub fn of_leader(phase: Phase, name: &str) -> Option<&'static Row> {
-        let is_for_primary = |row: &&Row| matches!(row.each, Each::Leader | Each::LeaderByPatroni);
+        let is_for_primary =
+            |row: &&Row| matches!(row.each, Each::Leader | Each::LeaderByPatroni | Each::BorrowedLeader);
         rows().filter(is_for_primary).find(|row| row.phase == phase && row.name == name)
     }
 

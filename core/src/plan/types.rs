@@ -101,13 +101,19 @@ pub enum Finish {
     StopOld,
     /// Runs it for the first time, with `finish --decommission` only, if the old cluster is kept.
     StopNew,
+    /// Runs it if the new cluster is kept, unless `pgleap convert` has done so.
+    Convert,
+    /// Runs it with `finish --remove-old` only.
+    RemoveOld,
+    /// Runs it with `finish --take-port` only.
+    TakePort,
 }
 
 impl Finish {
-    /// The cluster whose servers the step stops. `None` for a step that precedes the switchover.
+    /// The cluster that the step retires. `None` for a step that precedes the switchover.
     pub fn ends(self) -> Option<Side> {
         match self {
-            Finish::StopOld => Some(Side::Old),
+            Finish::StopOld | Finish::Convert | Finish::RemoveOld | Finish::TakePort => Some(Side::Old),
             Finish::StopNew => Some(Side::New),
             Finish::Keep | Finish::TakeBack | Finish::TakeBackWhenLeading => None,
         }

@@ -27,7 +27,15 @@ impl Operation {
 
     /// Whether a started step is not undone, because its host is abandoned.
     pub(super) fn is_abandoned(&self, step: &PlannedStep) -> bool {
-        self.abandoned.contains(&step.host)
+        // A node can be lost while another one on its host runs.
+        let is_lost_node = || {
+            !self.abandoned.is_empty()
+                && self.plan.needs_format_10()
+                && step
+                    .node_name()
+                    .is_some_and(|name| self.abandoned.contains(&format!("{}/{name}", step.host)))
+        };
+        (self.abandoned.contains(&step.host) || is_lost_node())
             && self.plan.side_of_catalogs(&step.action).is_none_or(|side| side != self.stays())
     }
 }

@@ -184,9 +184,20 @@ impl State {
                 };
                 of(verb, operation, detail)
             }
-            Command::Finish { operation, decommission } => {
-                of("finish", operation, if *decommission { "decommission" } else { "" }.into())
+            Command::Finish { operation, decommission, takeover } => {
+                let options = [
+                    (*decommission, "decommission"),
+                    (takeover.take_port, "take-port"),
+                    (takeover.remove_old, "remove-old"),
+                ];
+                of(
+                    "finish",
+                    operation,
+                    Vec::from_iter(options.into_iter().filter_map(|(is_set, name)| is_set.then_some(name)))
+                        .join(", "),
+                )
             }
+            Command::ConvertMember { operation, node } => of("convert", operation, node.clone()),
             Command::Queue { operations, rollout, .. } => {
                 let clusters: Vec<&str> = operations.iter().map(|new| new.cluster.as_str()).collect();
                 Some(match (rollout, operations.as_slice()) {

@@ -223,6 +223,16 @@ pub enum Command {
         operation: String,
         /// Also stop the servers of the cluster that does not accept writes.
         decommission: bool,
+        /// What happens on the hosts of the old cluster.
+        #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
+        takeover: super::Takeover,
+    },
+    /// Begins to convert a standby of the old cluster into one of the new cluster.
+    ConvertMember {
+        /// The operation.
+        operation: String,
+        /// The old node. Empty: the next one.
+        node: String,
     },
     /// Something went wrong after the operation became ready for switchover, and an operator is needed.
     Disturbed {
@@ -425,6 +435,16 @@ impl Command {
     /// older version keep working until they meet a command that they do not know.
     pub fn version(&self) -> u32 {
         match self {
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
+                if plan.needs_format_10() =>
+            {
+                12
+            }
+            Command::ConvertMember { .. } => 12,
+            Command::Finish { takeover, .. } if !takeover.is_none() => 12,
             Command::StartOperation { plan, .. }
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }

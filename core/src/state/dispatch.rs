@@ -61,6 +61,7 @@ impl State {
             | Command::ChangeDatabase { operation, .. }
             | Command::ExcludeDatabases { operation, .. }
             | Command::Finish { operation, .. }
+            | Command::ConvertMember { operation, .. }
             | Command::Disturbed { operation, .. }
             | Command::FailoverAdopted { operation, .. }
             | Command::Redirected { operation, .. } => self.apply_to(operation, entry, &envelope.command),

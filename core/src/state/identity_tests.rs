@@ -226,7 +226,13 @@ fn mismatch_stops_in_every_state_and_retry_resumes() {
         }),
         ("finishing", |world| {
             world.rest();
-            world.apply(Command::Finish { operation: OP.into(), decommission: false }).unwrap();
+            world
+                .apply(Command::Finish {
+                    operation: OP.into(),
+                    takeover: Default::default(),
+                    decommission: false,
+                })
+                .unwrap();
             world.start("b", Verb::Undo);
         }),
         ("stopped", |world| {

@@ -36,7 +36,7 @@ pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
             let step = |id: &str, verb| StepToRun { id: id.to_owned(), verb };
             match operation.to_finish().next_back() {
                 Some(last) => vec![step(last, Verb::Undo)],
-                None => operation.to_retire().map(|id| step(id, Verb::Do)).collect(),
+                None => operation.next_to_retire().into_iter().map(|id| step(id, Verb::Do)).collect(),
             }
         }
         // Once it is ready for switchover, only steps run that the operation did not wait for.

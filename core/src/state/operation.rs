@@ -235,7 +235,17 @@ impl Operation {
     /// Whether the operation runs this step at all. It runs steps that stop a cluster's servers only if the
     /// operator requested that, and only for the cluster that does not accept writes.
     pub fn wants(&self, step: &PlannedStep) -> bool {
-        let ordered = self.traffic.finish.as_ref().is_some_and(|order| order.decommission);
+        let ordered = self.traffic.finish.as_ref().is_some_and(|order| match step.finish {
+            Finish::Convert => true,
+            Finish::TakePort => order.takeover.take_port,
+            Finish::RemoveOld => order.takeover.remove_old,
+            _ => order.decommission,
+        });
+        if step.finish == Finish::Convert
+            && self.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some())
+        {
+            return true;
+        }
         step.finish.ends().is_none_or(|side| ordered && side == self.traffic.writer.other())
     }
 

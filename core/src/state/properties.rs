@@ -19,6 +19,7 @@ mod examples;
 mod failovers;
 mod format_5;
 mod play;
+mod same_host;
 mod tries;
 
 use std::sync::Arc;
@@ -160,7 +161,7 @@ proptest! {
             let marked = marked.filter(|step| !known.abandoned.contains(&step.host));
             let expected: Vec<String> = marked.map(|step| step.id.clone()).collect();
             let index = state.applied + 1;
-            let finish = Command::Finish { operation: operation.clone(), decommission: false };
+            let finish = Command::Finish { operation: operation.clone(), takeover: Default::default(), decommission: false };
             state.apply(position(index), &envelope(index, finish)).unwrap();
             prop_assert_eq!(run_to_rest(&mut state, &operation), expected);
             prop_assert_eq!(&state.operations[&operation].status, &Status::Finished);

@@ -102,7 +102,7 @@ proptest! {
                 }
                 world.run(&operation);
                 if world.state.operations[&operation].status == Status::Ready {
-                    let _ = world.apply(Command::Finish { operation: operation.clone(), decommission: false });
+                    let _ = world.apply(Command::Finish { operation: operation.clone(), takeover: Default::default(), decommission: false });
                 }
                 world.run(&operation);
             }

@@ -30,15 +30,17 @@ impl Operation {
     /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
     /// have to learn the new primary or databases. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
-        let has_changed =
-            self.has_adopted() || self.traffic.adopted.is_some() || self.traffic.databases.has_changed;
+        let has_changed = self.has_adopted()
+            || self.traffic.adopted.is_some()
+            || self.traffic.databases.has_changed
+            || self.plan.steps.iter().any(|step| step.conversion().is_some() && self.is_done(step));
         let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (has_changed || keep.side == Side::Old.message()));
         let again = |record: &StepRecord| match record.state {
             StepState::Pending => record.touched_at.is_some(),
             StepState::Started(_) => has_changed,
             _ => false,
         };
-        follows && self.steps.get(&step.id).is_some_and(again) || self.skips(step)
+        follows && self.steps.get(&step.id).is_some_and(again) || self.skips(step) || self.is_converting(step)
     }
 }
 

@@ -304,7 +304,9 @@ pub(super) fn finish(
     operation: &mut Operation,
     entry: EntryContext<'_>,
     decommission: bool,
+    takeover: super::Takeover,
 ) -> Result<Reply, Rejection> {
+    super::same_host::check_finish(operation, takeover).map_err(|why| rejected(operation, why))?;
     if operation.plan.traffic_topology().is_none() {
         return Err(wrong_state(
             operation,
@@ -314,7 +316,11 @@ pub(super) fn finish(
     if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) {
         end(operation, entry, Some((None, &[])));
     }
-    operation.traffic.finish = Some(FinishOrder { decommission, by: entry.by.to_owned() });
+    operation.traffic.finish = Some(FinishOrder {
+        decommission: decommission || !takeover.is_none(),
+        takeover,
+        by: entry.by.to_owned(),
+    });
     let writer = operation.traffic.writer;
     enter(operation, entry, Status::Finishing);
     let other = writer.other();

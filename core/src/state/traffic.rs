@@ -208,6 +208,9 @@ pub struct LastSwitchover {
 pub struct FinishOrder {
     /// Also stop the servers of the cluster that does not accept writes.
     pub decommission: bool,
+    /// What happens on the hosts of the old cluster.
+    #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
+    pub takeover: super::Takeover,
     /// Who ordered it.
     pub by: String,
 }

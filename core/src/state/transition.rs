@@ -19,7 +19,7 @@ use super::rejection::Rejection;
 use super::revert_decision;
 use super::switchover::{self, rejected, wrong_state};
 use super::traffic::{Readiness, Side};
-use super::{abandon, adopted};
+use super::{abandon, adopted, same_host};
 
 /// The position of the log entry, when it was proposed, and by whom.
 #[derive(Debug, Clone, Copy)]
@@ -92,23 +92,27 @@ pub(super) fn apply(
             return Err(rehearsal::refusal(operation));
         }
         (Status::Ready, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
+        (Status::Ready, C::ConvertMember { node, .. }) => {
+            same_host::convert(operation, entry, node).map_err(|why| rejected(operation, why))?;
+            Reply::Operation { id }
+        }
         (Status::Ready, C::TakeToken { .. }) => switchover::take_token(operation, entry),
         (Status::Ready, C::BeginSwitchover { to, accepted, .. }) => {
             switchover::begin(operation, entry, *to, accepted)?
         }
-        (Status::Ready, C::Finish { decommission, .. }) => {
-            switchover::finish(operation, entry, *decommission)?
+        (Status::Ready, C::Finish { decommission, takeover, .. }) => {
+            switchover::finish(operation, entry, *decommission, *takeover)?
         }
         // After a failover `finish` still works: what is left to undo is on the remaining cluster, and those
         // steps find its primary automatically.
-        (Status::Stopped(Stop { failover: true, .. }), C::Finish { decommission, .. }) => {
-            switchover::finish(operation, entry, *decommission)?
+        (Status::Stopped(Stop { failover: true, .. }), C::Finish { decommission, takeover, .. }) => {
+            switchover::finish(operation, entry, *decommission, *takeover)?
         }
         // Clients are served, and `finish` retires the subscriber, so there is no need to wait for it.
-        (Status::Switching, C::Finish { decommission, .. })
+        (Status::Switching, C::Finish { decommission, takeover, .. })
             if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) =>
         {
-            switchover::finish(operation, entry, *decommission)?
+            switchover::finish(operation, entry, *decommission, *takeover)?
         }
         (Status::Ready, C::Disturbed { reason, evidence, failover, .. }) => {
             note_error(operation, entry, "", "disturbed", reason, &[]);
@@ -140,10 +144,10 @@ pub(super) fn apply(
             adopted::adopted(operation, entry, (plan, *readiness), (*writer, *timelines, reason))?
         }
         // The steps after a failover may wait for a host forever, and `cancel` is not possible.
-        (Status::Running, C::Finish { decommission, .. })
+        (Status::Running, C::Finish { decommission, takeover, .. })
             if operation.has_adopted() && operation.traffic.writer == Side::New =>
         {
-            switchover::finish(operation, entry, *decommission)?
+            switchover::finish(operation, entry, *decommission, *takeover)?
         }
         (_, C::ChangeDatabase { change, switchovers, .. }) if operation.is_upgrading() => {
             super::databases::transitions::change(operation, entry, change, *switchovers)
@@ -326,6 +330,7 @@ fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
         let writer = operation.traffic.writer;
         note(operation, entry, "", "finished", &format!("only the {writer} cluster remains"));
     }
+    same_host::settle(operation, entry);
 }
 
 pub(super) fn enter(operation: &mut Operation, entry: EntryContext<'_>, status: Status) {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::base::Base;
 use super::patroni::{Patroni, PatroniOptions, hba};
@@ -98,6 +99,11 @@ impl Cluster {
         &self.nodes[0]
     }
 
+    /// Whether the cluster's version has a feature.
+    pub fn has(&self, feature: Feature) -> bool {
+        PgVersion::parse(&self.options.version).is_some_and(|version| version.has(feature))
+    }
+
     async fn make_primary(&self, base: &Base) -> Result<()> {
         let primary = self.primary();
         let data_dir = primary.data_dir.to_string_lossy();
@@ -136,10 +142,10 @@ impl Cluster {
     }
 
     async fn make_roles(&self) -> Result<()> {
-        // PostgreSQL 13 has no role that may read everything.
-        let reads = match self.options.version.as_str() {
-            "13" => format!("ALTER ROLE {REPLICATOR} SUPERUSER"),
-            _ => format!("GRANT pg_read_all_data TO {REPLICATOR}"),
+        let reads = if self.has(Feature::ReadAllData) {
+            format!("GRANT pg_read_all_data TO {REPLICATOR}")
+        } else {
+            format!("ALTER ROLE {REPLICATOR} SUPERUSER")
         };
         let roles = format!("{reads}; CREATE ROLE {APP} LOGIN PASSWORD {}", literal(ROLE_PASSWORD));
         self.primary().execute("postgres", &roles).await
@@ -181,7 +187,11 @@ impl Cluster {
             ("max_connections", "80"),
             ("shared_buffers", "32MB"),
             ("max_wal_size", "512MB"),
-            ("wal_keep_size", "128MB"),
+            if self.has(Feature::WalKeepSize) {
+                ("wal_keep_size", "128MB")
+            } else {
+                ("wal_keep_segments", "8")
+            },
             ("password_encryption", "scram-sha-256"),
             ("log_line_prefix", "%m [%p] %q%a@%d "),
             ("timezone", "UTC"),

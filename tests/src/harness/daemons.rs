@@ -37,7 +37,8 @@ impl Agent {
 
 impl Fleet {
     /// Writes the configuration of a host's agent. With `health`, the agent also serves health endpoints.
-    pub(super) fn add_agent(&mut self, host: &str, health: bool) -> Result<()> {
+    /// `guest` is a new node on this host.
+    pub(super) fn add_agent(&mut self, host: &str, guest: Option<&str>, health: bool) -> Result<()> {
         let (port, address) = (self.base.port()?, self.base.network.address(host));
         let health = health.then(|| self.base.port()).transpose()?;
         let state_dir = self.base.join(format!("{host}/agent"));
@@ -52,11 +53,18 @@ impl Fleet {
         if let Some(health) = &health {
             set("health_listen", format!("{address}:{}", health.number));
         }
-        let root = toml::Value::String(self.base.join(host).to_string_lossy().into_owned());
-        table.insert("roots".into(), toml::Value::Array(vec![root]));
-        let access = self.patroni_access(host)?;
-        if !access.is_empty() {
-            table.insert("patroni".into(), toml::Value::Array(vec![toml::Value::Table(access)]));
+        let nodes = || [host].into_iter().chain(guest);
+        table.insert(
+            "roots".into(),
+            Vec::from_iter(nodes().map(|node| self.base.join(node).to_string_lossy().into_owned())).into(),
+        );
+        let mut entries = nodes().map(|node| self.patroni_access(node)).collect::<Result<Vec<_>>>()?;
+        if let Some(old) = self.old.patroni.as_ref().filter(|_| guest.is_some()) {
+            entries[0].insert("scope".into(), old.options.scope.as_str().into());
+        }
+        entries.retain(|entry| !entry.is_empty());
+        if !entries.is_empty() {
+            table.insert("patroni".into(), entries.into());
         }
         self.base.user.write(&config, &table.to_string(), 0o600)?;
         self.agents.insert(host.to_owned(), Agent { config, address, port, health, process: None });
@@ -94,7 +102,8 @@ impl Fleet {
             access.insert("user".into(), toml::Value::String(REST_USER.into()));
             access.insert("password_file".into(), text(&file));
         }
-        let mut members = self.new_patroni.iter().flat_map(|patroni| &patroni.members);
+        let mut members =
+            self.new_patroni.iter().chain(&self.old.patroni).flat_map(|patroni| &patroni.members);
         if let Some(member) = members.find(|member| member.server.name == host)
             && let Some((start, stop)) = &member.commands
         {

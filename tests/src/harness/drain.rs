@@ -21,7 +21,7 @@ pub async fn drain(
 ) -> Result<()> {
     for database in databases {
         let lsn = primary.value(database, "SELECT pg_current_wal_insert_lsn()").await?.unwrap_or_default();
-        let sql = "INSERT INTO load.marks VALUES (gen_random_uuid()) RETURNING id";
+        let sql = "INSERT INTO load.marks VALUES (md5(random()::text)::uuid) RETURNING id";
         let mark = primary.value(database, sql).await?.unwrap_or_default();
         // With several streams, the mark passes through only one. The others have to pass a later heartbeat.
         let question = format!(

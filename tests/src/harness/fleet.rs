@@ -32,6 +32,8 @@ pub struct FleetOptions {
     pub new_version: String,
     /// Names of the new nodes, which are also the names of their hosts. The first is the primary.
     pub new_nodes: Vec<String>,
+    /// For each new node, the old node whose host it uses. Empty if they have their own hosts.
+    pub beside: Vec<String>,
     /// The Patroni that takes over the new cluster. `None` if the servers stay as pgleap runs them.
     pub new_patroni: Option<PatroniOptions>,
     /// The Patroni that creates the new nodes as a standby cluster. `None` if pgleap clones them. Needs
@@ -59,6 +61,7 @@ impl Default for FleetOptions {
             old: ClusterOptions::default(),
             new_version: "18".into(),
             new_nodes: vec!["n1".into(), "n2".into()],
+            beside: Vec::new(),
             new_patroni: None,
             seed: None,
             options: Vec::new(),
@@ -75,7 +78,7 @@ impl FleetOptions {
     /// Returns the names of all hosts: those of the old nodes, the new nodes, the poolers and the balancer.
     fn hosts(&self) -> impl Iterator<Item = &String> {
         let traffic = self.traffic.iter().flat_map(TrafficOptions::hosts);
-        self.old.nodes.iter().chain(&self.new_nodes).chain(traffic)
+        self.old.nodes.iter().chain(self.new_nodes.iter().skip(self.beside.len())).chain(traffic)
     }
 }
 
@@ -184,10 +187,12 @@ impl Fleet {
         for host in options.hosts() {
             // The agents of old releases know no health endpoints, so configure them only for fleets that use
             // them.
-            fleet.add_agent(host, options.traffic.is_some())?;
+            let guest =
+                options.beside.iter().position(|old| old == host).map(|at| options.new_nodes[at].as_str());
+            fleet.add_agent(host, guest, options.traffic.is_some())?;
         }
         if let Some(traffic) = &options.traffic {
-            fleet.start_traffic(traffic).await?;
+            fleet.start_traffic(traffic, &options.beside).await?;
         }
         fleet.file = fleet.describe(&options)?;
         if options.coordinator {
@@ -296,7 +301,9 @@ impl Fleet {
             new: self
                 .new
                 .iter()
-                .map(|node| NodeEntry {
+                .enumerate()
+                .map(|(at, node)| NodeEntry {
+                    host: options.beside.get(at).unwrap_or(&node.name).clone(),
                     seed_dir: text(&self.seed(node).data_dir),
                     tablespaces: spaces(node),
                     rest: rest(&node.name),

@@ -27,6 +27,8 @@ pub struct NodeEntry {
     pub config_file: String,
     /// Paths of the tablespaces: on the source, and on this node. Only for new nodes.
     pub tablespaces: Vec<(String, String)>,
+    /// More lines. Only for new nodes.
+    pub more: String,
 }
 
 impl NodeEntry {
@@ -184,6 +186,7 @@ impl FleetFile {
             if upgraded {
                 writeln!(out, "seed_dir = {}", quoted(&node.seed_dir))?;
             }
+            out.push_str(&node.more);
             if !node.tablespaces.is_empty() {
                 let spaces = node.tablespaces.iter();
                 let spaces: Vec<String> = spaces

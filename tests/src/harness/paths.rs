@@ -54,7 +54,8 @@ impl Binaries {
     /// Whether these versions are installed, as far as they are ones that no stable Debian suite has. If one is
     /// missing, reports the test as skipped. Any other missing version is an error when it is used.
     pub fn has_optional_postgres(&self, versions: &[&str]) -> bool {
-        let mut optional = versions.iter().filter(|version| ["17-older", "19"].contains(version));
+        let mut optional =
+            versions.iter().filter(|version| ["11", "12", "14", "17-older", "19"].contains(version));
         let missing = optional.find(|version| self.postgres(version).is_err());
         if let Some(version) = missing {
             super::skip(&format!("PostgreSQL {version} is not installed; `make setup-versions` shows why"));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_common::pg_version::{Feature, PgVersion};
 pub use pgleap_common::quote::{ident, literal};
 use tokio_postgres::{Client, Config, NoTls};
 
@@ -184,4 +185,16 @@ pub async fn connect(config: &Config) -> Result<Client, tokio_postgres::Error> {
 
 fn first_line(sql: &str) -> &str {
     sql.trim().lines().next().unwrap_or_default()
+}
+
+/// Creates tables. On a server without generated columns, these are ordinary ones.
+pub async fn create_tables(client: &Client, sql: &str) -> Result<()> {
+    let version = PgVersion::parse(client.query_one("SHOW server_version", &[]).await?.get(0));
+    let mut sql = sql.to_owned();
+    while version.is_some_and(|version| !version.has(Feature::GeneratedColumns))
+        && let Some((before, rest)) = sql.split_once("GENERATED ALWAYS AS (")
+    {
+        sql = format!("{before}{}", rest.split_once(") STORED").context("a generated column")?.1);
+    }
+    Ok(client.batch_execute(&sql).await?)
 }

@@ -49,10 +49,16 @@ impl TrafficOptions {
 
 impl Fleet {
     /// Starts poolers that connect to the old primary, and a balancer for the standbys of both clusters.
-    pub(super) async fn start_traffic(&mut self, options: &TrafficOptions) -> Result<()> {
+    pub(super) async fn start_traffic(&mut self, options: &TrafficOptions, beside: &[String]) -> Result<()> {
         let replicas = self.old.nodes[1..].iter().chain(&self.new[1..]);
         let balanced = |node: &Server| -> Result<BalancedServer> {
-            let health = self.health_port(&node.name).context("an agent without health endpoints")?;
+            let host = self
+                .new
+                .iter()
+                .zip(beside)
+                .find(|(new, _)| new.name == node.name)
+                .map_or(&node.name, |(_, host)| host);
+            let health = self.health_port(host).context("an agent without health endpoints")?;
             let (node, address, port) = (node.name.clone(), node.address.clone(), node.port);
             Ok(BalancedServer { node, address, port, health })
         };

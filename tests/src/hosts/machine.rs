@@ -186,6 +186,11 @@ impl Machine {
         Ok(())
     }
 
+    /// Copies a file to the host.
+    pub fn copy(&self, from: &Path, to: &str) -> Result<()> {
+        run(self.login(&format!("cat >'{to}'")).stdin(fs::File::open(from)?)).map(drop)
+    }
+
     /// Runs a shell command on the host as root, and returns what it printed.
     pub fn ssh(&self, line: &str) -> Result<String> {
         Ok(run(self.login(line).stdin(Stdio::null()))?.trim().to_owned())

@@ -70,8 +70,7 @@ pub async fn create(superuser: &Client, tablespace: Option<&str>) -> Result<()> 
          RESET ROLE;
          RESET search_path;"
     );
-    superuser.batch_execute(&sql).await?;
-    Ok(())
+    crate::harness::postgres::create_tables(superuser, &sql).await
 }
 
 /// Inserts the rows that a ledger needs before it starts: its workers, their accounts, and their shared

@@ -2,7 +2,8 @@
 //! No request changes or queues anything.
 //!
 //! The paths are `/primary`, `/replica?lag=16MB&age=5s`, `/read-only`, `/health`, `/lag`, and `/`, which
-//! equals `/primary`. If the agent watches several nodes, the path is `/NODE/…`. `/metrics` is for
+//! equals `/primary`. If the agent watches several nodes, the path is `/NODE/…`, or HAProxy's
+//! `http-check send-state` selects one by its port. `/metrics` is for
 //! Prometheus.
 
 use std::sync::Arc;
@@ -48,7 +49,18 @@ fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<By
     if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
         return json_response(StatusCode::METHOD_NOT_ALLOWED, &json!({"reason": "use GET, HEAD or OPTIONS"}));
     }
-    let nodes = monitors.nodes();
+    let mut nodes = monitors.nodes();
+    let state = request
+        .headers()
+        .get("x-haproxy-server-state")
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    if let Some(port) =
+        state.split(';').find_map(|part| part.trim().strip_prefix("port=")?.parse::<u32>().ok())
+        && find(&nodes, request.uri().path()).is_err()
+    {
+        nodes.retain(|monitored| monitored.record.node.as_ref().is_some_and(|node| node.port == port));
+    }
     let (status, body) = match find(&nodes, request.uri().path()) {
         Ok((monitored, check)) => {
             match monitored.bounds().with_query(request.uri().query().unwrap_or_default()) {

@@ -12,6 +12,7 @@ mod tokens;
 
 use std::collections::BTreeMap;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use tokens::{Line, Token};
 
 use crate::error::{Code, Diagnostic};
@@ -127,7 +128,7 @@ fn references(original: &str, major: u32) -> Vec<String> {
 /// Returns the file for a newer major with the same meaning. A backslash at the end of a line must not join
 /// lines if it did not before.
 pub fn carried_over(original: &str, from: u32, to: u32) -> String {
-    if from >= tokens::JOINING || to < tokens::JOINING {
+    if PgVersion(from).has(Feature::HbaContinuations) || !PgVersion(to).has(Feature::HbaContinuations) {
         return original.to_owned();
     }
     let one = |line: &str| {
@@ -162,7 +163,7 @@ fn is_group(token: &Token) -> bool {
 
 /// A regular expression may also be in quotes (hba.c, `regcomp_auth_token`).
 fn is_regex(token: &Token, major: u32) -> bool {
-    major >= 16 && token.text.starts_with('/')
+    PgVersion(major).has(Feature::HbaPatterns) && token.text.starts_with('/')
 }
 
 fn is_question(token: &Token, major: u32) -> bool {

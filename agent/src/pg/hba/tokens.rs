@@ -1,6 +1,8 @@
 //! Cuts a client authentication file into lines, fields and names, as hba.c does (`next_token`,
 //! `next_field_expand`).
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 /// A name in a list, or the only word of a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Token {
@@ -35,9 +37,6 @@ pub(super) struct Line {
     pub rest: String,
 }
 
-/// First major in which a backslash at the end of a line joins it with the next.
-pub(super) const JOINING: u32 = 14;
-
 /// The lines with their numbers, as this major reads them. From 14 on, a backslash at the end joins a line
 /// with the next, even within a comment.
 pub(super) fn lines(text: &str, major: u32) -> Vec<Line> {
@@ -50,7 +49,9 @@ pub(super) fn lines(text: &str, major: u32) -> Vec<Line> {
         }
         // PostgreSQL removes all of them (`pg_strip_crlf`).
         let line = line.trim_end_matches('\r');
-        if let Some(part) = line.strip_suffix('\\').filter(|_| major >= JOINING) {
+        if let Some(part) =
+            line.strip_suffix('\\').filter(|_| PgVersion(major).has(Feature::HbaContinuations))
+        {
             open.push_str(part);
             continue;
         }

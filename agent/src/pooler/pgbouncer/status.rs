@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use crate::error::{Code, Result, StepError};
 use crate::pooler::console::{Console, column};
 use crate::pooler::driver::SessionPools;
@@ -11,8 +13,6 @@ use crate::pooler::endpoint::Endpoint;
 /// From this version on, PgBouncer remembers every setting that PostgreSQL reports of a client's session, and
 /// sets it on each server that serves the client.
 const TRACKS_ALL_SETTINGS_SINCE: (u32, u32) = (1, 26);
-/// From this major on, PostgreSQL reports `scram_iterations`. Earlier ones do not know it.
-const SCRAM_ITERATIONS_SINCE: u32 = 16;
 
 /// The name of the admin console among the databases.
 const CONSOLE: &str = "pgbouncer";
@@ -84,7 +84,7 @@ pub async fn version(console: &Console) -> Result<(u32, u32)> {
 
 /// Whether the second major lacks a setting that the first one reports to clients.
 pub fn forgets_a_setting(from: u32, to: u32) -> bool {
-    from >= SCRAM_ITERATIONS_SINCE && to < SCRAM_ITERATIONS_SINCE
+    PgVersion(from).has(Feature::ScramIterations) && !PgVersion(to).has(Feature::ScramIterations)
 }
 
 /// What clients notice when they move between these majors behind a PgBouncer of this version.

@@ -234,7 +234,14 @@ impl Step for CreateMarkerStep {
             {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();
                 let subscriptions = [self.0.tag.as_str(), self.0.reverse_tag.as_str()];
-                let create = ddl::create(&self.0.tag, subscriptions, &logins, policy, !self.0.manual_resync);
+                let create = ddl::create(
+                    session.version(),
+                    &self.0.tag,
+                    subscriptions,
+                    &logins,
+                    policy,
+                    !self.0.manual_resync,
+                );
                 statements = format!("{statements};\n{create}");
             }
             // The probe has refused a schema that does not belong to pgleap.

@@ -151,7 +151,7 @@ impl Step for HaltStandbyStep {
         if marker::made_by_operation(cx, data_dir)? || manager.state().await? != ServerState::Stopped {
             return Ok(());
         }
-        if !data_dir.join("standby.signal").exists() || !data_dir.join("global/pg_control").exists() {
+        if !standby::is_configured(data_dir) || !data_dir.join("global/pg_control").exists() {
             return Ok(());
         }
         match self.control().await?.state.as_str() {

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Publish};
@@ -62,7 +63,9 @@ impl PublishStep {
         let row = session.query_one("SELECT current_setting('wal_level')", &[]).await;
         let level: String = row.with_context(|| "could not read wal_level")?.get(0);
         // From 19 on, the first logical slot raises the level.
-        if level == "logical" || level == "replica" && self.node()?.major >= 19 {
+        if level == "logical"
+            || level == "replica" && PgVersion(self.node()?.major).has(Feature::DynamicWalLevel)
+        {
             return Ok(());
         }
         Err(StepError::new(
@@ -81,7 +84,7 @@ impl PublishStep {
         let listed = identities::is_there(session, &self.0.publication).await?;
         let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT pubviaroot \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
-        let row = session.query_opt(sql, &[&self.0.publication, &listed]).await;
+        let row = session.query_opt(&*session.dialect(sql), &[&self.0.publication, &listed]).await;
         let row =
             row.with_context(|| format!("could not look up publications in database \"{database}\""))?;
         Ok(match row.map(|row| row.get(0)) {

@@ -1,5 +1,6 @@
 //! Steps that prepare the old cluster and create the physical standby that will be upgraded.
 
+pub mod borrow_member;
 pub mod check_upgrade;
 pub mod clone_node;
 pub mod create_physical_slot;

@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 
 use async_trait::async_trait;
 use futures::{StreamExt as _, TryStreamExt as _};
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
@@ -215,7 +216,7 @@ async fn restore(
     };
     let ((), (fingerprint, dumps)) = tokio::try_join!(create_scratch(cx, upstream, old, scratch), dumped)?;
     // Transactions of many objects are quicker, as in pg_upgrade, but they end at the first error.
-    let batched = node.major >= 17;
+    let batched = PgVersion(node.major).has(Feature::BatchedRestore);
     let mut restored = restore_dumps(cx, old, dumps.clone(), batched).await;
     if batched && !restored.as_ref().is_ok_and(|(failures, _)| failures.count == 0) {
         scratch.empty(cx).await?;
@@ -369,7 +370,11 @@ async fn dump_database(
     let dump =
         program(node, "pg_dump").args(["--quote-all-identifiers", "--binary-upgrade", "--format=custom"]);
     // pg_upgrade 18 carries statistics over, and --schema-only would exclude them.
-    let what: &[&str] = if node.major >= 18 { &["--no-data", "--statistics"] } else { &["--schema-only"] };
+    let what: &[&str] = if PgVersion(node.major).has(Feature::DumpedStatistics) {
+        &["--no-data", "--statistics"]
+    } else {
+        &["--schema-only"]
+    };
     let dump = dump.args(what.iter().copied()).args(["--no-tablespaces", "--no-sync"]);
     let job = format!("database-{number}");
     run_dump(cx, &job, &dump.args(["-d", &target, "-f", &file]), upstream).await?;

@@ -9,7 +9,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, StandbyOutput, StartStandby, output};
 
 use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::server_log::ServerLog;
 use crate::pg::sql::{self, Session};
@@ -56,10 +56,13 @@ impl StartStandbyStep {
         if self.is_left_as_found(cx)? {
             return Ok(true);
         }
-        let sql = "SELECT current_setting('primary_conninfo'), current_setting('primary_slot_name')";
-        let row = session.query_one(sql, &[]).await.with_context(|| "could not read primary_conninfo")?;
         let wanted = standby::primary_conninfo(self.node()?, self.upstream()?);
-        Ok(row.get::<_, &str>(0) == wanted && row.get::<_, &str>(1) == self.0.slot)
+        standby::has_settings(
+            self.node()?,
+            session,
+            &[("primary_conninfo", &wanted), ("primary_slot_name", &self.0.slot)],
+        )
+        .await
     }
 
     fn output(receiver: &Receiver) -> Output {
@@ -74,7 +77,7 @@ impl Step for StartStandbyStep {
         let node = self.node()?;
         let data_dir = cx.confine(&node.data_dir)?;
         if ctl::manager(node).state().await? == ServerState::Stopped {
-            if !data_dir.join("standby.signal").exists() {
+            if !standby::is_configured(data_dir) {
                 return Err(StepError::new(
                     Code::NoLongerStandby,
                     format!(

@@ -17,6 +17,7 @@ use crate::error::required;
 use crate::error::{Code, Result, StepError};
 use crate::patroni::{Seed, Streams};
 use crate::pg::ctl::{self, ServerState, StopMode};
+use crate::pg::standby;
 use crate::pg::{marker, sql};
 use crate::step::seed::clone_node::record::{self, Record};
 use crate::step::{Probe, Step};
@@ -55,7 +56,7 @@ impl TakeFromPatroniStep {
     /// Why an adopted node cannot be given back; `None` if it can.
     async fn lost(&self, cx: &Context) -> Result<Option<String>> {
         let data_dir = self.data_dir(cx)?;
-        if !data_dir.join("standby.signal").exists() || !data_dir.join("global/pg_control").exists() {
+        if !standby::is_configured(data_dir) || !data_dir.join("global/pg_control").exists() {
             return Ok(Some("it has been promoted".to_owned()));
         }
         if self.0.leader_rest.is_empty() {

@@ -7,6 +7,7 @@
 //! text may sort differently on this host, and the cumulative statistics are gone as well.
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Analyze, Output};
 
@@ -33,7 +34,7 @@ struct Run {
 fn runs(old_major: u32, new_major: u32) -> &'static [Run] {
     if old_major == new_major {
         &[Run { job: "all", options: &["--analyze-only"], passes: 1 }]
-    } else if new_major >= 18 {
+    } else if PgVersion(new_major).has(Feature::DumpedStatistics) {
         &[
             Run { job: "missing", options: &["--analyze-in-stages", "--missing-stats-only"], passes: 3 },
             Run { job: "all", options: &["--analyze-only"], passes: 1 },

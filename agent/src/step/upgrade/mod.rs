@@ -1,6 +1,7 @@
 //! Steps that run `pg_upgrade` and start the new cluster.
 
 pub mod analyze;
+pub mod enable_checksums;
 pub mod fence_node;
 pub mod hand_over;
 pub mod hand_over_replica;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::CONSUMERS;
 use pgleap_proto::node::Node;
@@ -190,8 +191,11 @@ async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mu
 
 async fn create(session: &Session, node: &Node, consumer: &Consumer, temporary: bool) -> Result<()> {
     let two_phase = if consumer.two_phase { ", twophase => true" } else { "" };
-    let failover =
-        if consumer.failover && node.major >= 17 && !temporary { ", failover => true" } else { "" };
+    let failover = if consumer.failover && PgVersion(node.major).has(Feature::FailoverSlots) && !temporary {
+        ", failover => true"
+    } else {
+        ""
+    };
     let (slot, plugin) = (literal(&consumer.slot), literal(&consumer.plugin));
     let sql = format!(
         "SELECT pg_create_logical_replication_slot({slot}, {plugin}, {temporary}{two_phase}{failover})"

@@ -2,6 +2,7 @@
 //! between, neither copy names the slot, so neither can use it or drop it.
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::Feature;
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::SUBSCRIPTIONS;
 use pgleap_proto::node::Node;
@@ -84,9 +85,15 @@ impl Participant for Subscriptions {
         }
         let session = source.session()?;
         for one in &handover.subscriptions {
-            let sql = concat!("UPDATE pg_subscription SET subenabled = false, subslotname = NULL", named!());
-            let disabled = session.fetch(sql, &[&one.database, &one.name]).await;
-            disabled.with_context(|| format!("could not disable {}", describe(one)))?;
+            if session.version().has(Feature::NullableSlotName) {
+                let sql =
+                    concat!("UPDATE pg_subscription SET subenabled = false, subslotname = NULL", named!());
+                let disabled = session.fetch(sql, &[&one.database, &one.name]).await;
+                disabled.with_context(|| format!("could not disable {}", describe(one)))?;
+            } else {
+                subscriptions::detach(&sql::connect(source.view.node(), &one.database).await?, &one.name)
+                    .await?;
+            }
             workers::end_of(&one.name, source.view, session, Workers::All, source.limit()).await?;
         }
         Ok(())
@@ -171,7 +178,7 @@ async fn create(
     let sql = format!("BEGIN; {}", statements(definition, node.major, connect));
     session.batch_execute(&sql).await.with_context(context)?;
     let tables = concat!(
-        "INSERT INTO pg_subscription_rel SELECT oid, name::regclass, 'r' FROM pg_subscription, unnest($3::text[]) AS name",
+        "INSERT INTO pg_subscription_rel SELECT oid, name::regclass, 'r', '0/0' FROM pg_subscription, unnest($3::text[]) AS name",
         named!()
     );
     session.execute(tables, &[&one.database, &one.name, &definition.tables]).await.with_context(context)?;

@@ -112,12 +112,15 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let (name, session) = (&database.facts.database, &database.session);
     let context =
         || format!("could not read the local writes in database \"{name}\" of node {}", view.node().name);
-    let copied = session.query_one(COPY, &[&view.own_slot(&database.facts)]).await;
-    let slot: String = copied.with_context(context)?.get("slot");
+    let own = view.own_slot(&database.facts);
+    let (slot, held): (String, _) = match crate::pg::slots::check_copies(view.node()) {
+        Ok(()) => (session.query_one(COPY, &[&own]).await.with_context(context)?.get("slot"), None),
+        Err(_) => (own.to_owned(), Some(crate::fence::hold(view.node()).await)),
+    };
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
     let (position, options) = (upto.to_string(), local_writes::options(view));
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
-    let messages = session.query_raw(CHANGES, parameters).await.with_context(context)?;
+    let messages = session.query_raw(&*session.dialect(CHANGES), parameters).await.with_context(context)?;
     let mut messages = pin!(messages);
     let (mut changes, mut bytes) = (Changes::default(), 0);
     while let Some(row) = messages.try_next().await.with_context(context)? {
@@ -151,7 +154,9 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
         return Err(too_many(view, name, &format!("{MAX_ROWS} rows")));
     }
     let drop = "SELECT pg_drop_replication_slot($1::text::name)";
-    session.query_one(drop, &[&slot]).await.with_context(context)?;
+    if held.is_none() {
+        session.query_one(drop, &[&slot]).await.with_context(context)?;
+    }
     Ok(OfferedRowsReply { from: from.0, upto: upto.0, tables })
 }
 

@@ -1,5 +1,6 @@
 //! Gathers the statistics that the subscriber lacks. `ANALYZE` is not replicated, and autovacuum never analyzes a parent table.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Cluster;
 
@@ -14,7 +15,7 @@ const STALE: [&str; 2] = [
     "relkind IN ('r', 'p') AND relhassubclass AND (WITH RECURSIVE tree(id) AS (SELECT c.oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id) \
        SELECT sum(greatest(reltuples, 0)) > 0 AND (NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid AND stainherit) \
          OR c.relkind = 'p' AND c.relpages < 0 AND abs(sum(greatest(reltuples, 0)) - c.reltuples) > 50 + 0.2 * c.reltuples) \
-       FROM pg_class JOIN tree ON id = oid WHERE relkind = 'r' AND oid <> c.oid)",
+       FROM pg_class JOIN tree ON id = oid WHERE relkind = 'r' AND id <> c.oid)",
 ];
 
 /// Analyzes those tables on a primary, and returns their number. PostgreSQL does that as each table's owner.
@@ -33,7 +34,10 @@ pub async fn analyze(node: &Node, cluster: &Cluster) -> Result<u64> {
                 .await
                 .with_context(|| "could not list the tables without statistics")?
             {
-                let (table, only) = (row.get::<_, &str>(0), if node.major >= 18 { "ONLY" } else { "" });
+                let (table, only) = (
+                    row.get::<_, &str>(0),
+                    if PgVersion(node.major).has(Feature::AnalyzeOnly) { "ONLY" } else { "" },
+                );
                 let analyzed = session
                     .batch_execute(&format!("SET synchronous_commit = off; ANALYZE {only} {table}"))
                     .await;

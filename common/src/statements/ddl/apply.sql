@@ -23,6 +23,9 @@ BEGIN
     set_config('pgleap.columns', CASE WHEN strpos(statement, '(') = 0 THEN 'off' ELSE 'on' END, true);
   IF statement = '' THEN
     NULL;
+  ELSIF entry.facts ? 'labels' AND {schema}.major() < 12 THEN
+    PERFORM {schema}.remember('replay', jsonb_build_object('dropped', '{}'::jsonb, 'objects', jsonb_build_array(jsonb_build_array('pg_type'::regclass::oid,
+      {schema}.add_labels((entry.facts ->> 'object')::regtype, ARRAY(SELECT jsonb_array_elements_text(entry.facts -> 'labels')::name))))));
   ELSIF entry.tag LIKE '% EXTENSION' AND entry.facts ? 'superuser' THEN
     PERFORM {schema}.run_unrestricted(entry.role, statement, entry.settings);
   ELSE

@@ -33,6 +33,7 @@ DECLARE
   login text;
   own text;
 BEGIN
+  IF current_setting('server_version_num')::int < 120000 THEN RETURN; END IF;
   FOR login IN SELECT rolname FROM pg_roles WHERE rolname IN ({logins}) LOOP
     own := (SELECT one FROM pg_db_role_setting, unnest(setconfig) AS one WHERE setrole = (SELECT oid FROM pg_roles WHERE rolname = login)
       AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database()) AND one LIKE 'wal_sender_timeout=%');

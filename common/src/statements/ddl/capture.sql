@@ -126,6 +126,8 @@ BEGIN
       'object', coalesce((SELECT object_identity FROM pg_event_trigger_ddl_commands() ORDER BY command_tag <> tag LIMIT 1), dropped #>> '{named,0}'),
       'version', current_setting('server_version_num'), 'alternatives', plan.statements[2:], 'tables', {schema}.names(tables),
       'outlines', CASE WHEN tag IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE') THEN {schema}.outlines(relations) END,
+      'labels', (SELECT jsonb_agg(enumlabel ORDER BY enumsortorder) FROM pg_enum
+        WHERE tag = 'ALTER TYPE' AND enumtypid = (objects #>> '{0,1}')::oid AND sources[1] ->> 'outline' ~* '\mADD\s+VALUE\M'),
       'rewritten', {schema}.names(to_compare),
       'dropped', dropped -> 'keys', 'named', dropped -> 'named', 'objects', coalesce(jsonb_agg(key) FILTER (WHERE state = 'exists'), '[]'),
       'states', coalesce(facts -> 'comment', '{}') || coalesce(jsonb_object_agg(key, state), '{}'), 'repairs', jsonb_object_agg(key, repair))

@@ -74,7 +74,7 @@ LANGUAGE sql STABLE {portable} AS $$
     UNION ALL SELECT 'not null ' || attname, 2, format('%s ALTER %I SET NOT NULL', alter_table, attname),
         format('%s ALTER %I DROP NOT NULL', alter_table, attname), owner, NULL FROM r, a WHERE attnotnull
     UNION ALL SELECT 'default ' || attname, 2, alter_column || 'SET DEFAULT ' || pg_get_expr(adbin, id), alter_column || 'DROP DEFAULT', owner, NULL
-      FROM r, a JOIN pg_attrdef ON adrelid = id AND adnum = attnum WHERE attgenerated = ''
+      FROM r, a JOIN pg_attrdef ON adrelid = id AND adnum = attnum WHERE a.attgenerated = ''
     UNION ALL SELECT 'statistics target ' || attname, 2, alter_column || 'SET STATISTICS ' || attstattarget, alter_column || 'SET STATISTICS -1', NULL, NULL
       FROM a WHERE attstattarget >= 0
     UNION ALL SELECT 'storage ' || attname, 2, alter_column || 'SET STORAGE ' || (kinds ->> attstorage::text), alter_column || 'SET STORAGE ' || (kinds ->> typstorage::text), NULL, NULL
@@ -99,7 +99,7 @@ LANGUAGE sql STABLE {portable} AS $$
           (SELECT c.relname FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = id AND indisreplident)) AS i(original, of_index)
       WHERE relkind IN ('r', 'p') AND (original IN ('f', 'n') OR original = 'i' AND of_index IS NOT NULL)
     UNION ALL SELECT 'statistics ' || s.oid_name, 4, pg_get_statisticsobjdef(s.oid), 'DROP STATISTICS IF EXISTS ' || s.oid_name, pg_get_userbyid(stxowner), NULL
-      FROM (SELECT *, format('%s.%I', stxnamespace::regnamespace, stxname) AS oid_name FROM pg_statistic_ext WHERE stxrelid = id) AS s
+      FROM (SELECT oid, stxowner, format('%s.%I', stxnamespace::regnamespace, stxname) AS oid_name FROM pg_statistic_ext WHERE stxrelid = id) AS s
     UNION ALL SELECT 'policy ' || polname, 4, concat(format('CREATE POLICY %I ON %s AS %s FOR %s TO %s', polname, r.name, CASE WHEN polpermissive THEN 'PERMISSIVE' ELSE 'RESTRICTIVE' END,
           jsonb_object('{*,ALL,r,SELECT,a,INSERT,w,UPDATE,d,DELETE}') ->> polcmd::text, CASE polroles WHEN '{0}' THEN 'PUBLIC' ELSE array_to_string(polroles::regrole[], ', ') END),
           ' USING (' || pg_get_expr(polqual, id) || ')', ' WITH CHECK (' || pg_get_expr(polwithcheck, id) || ')'),
@@ -146,7 +146,7 @@ $$;
 
 CREATE FUNCTION {schema}.declare_valid(of_table oid, foreign_key name) RETURNS void LANGUAGE sql AS $$
   WITH RECURSIVE family(id) AS (SELECT oid FROM pg_constraint WHERE conrelid = of_table AND conname = foreign_key
-    UNION SELECT oid FROM family JOIN pg_constraint ON conparentid = id)
+    UNION SELECT k.oid FROM family JOIN pg_constraint k ON conparentid = id)
   UPDATE pg_constraint SET convalidated = true FROM family WHERE oid = id;
   SELECT {schema}.invalidate(ARRAY[of_table])
 $$;
@@ -227,8 +227,8 @@ BEGIN
     wanted := array_append(wanted, coalesce(nullif(definition -> 'parts', 'null'), '[]'));
   END LOOP;
   PERFORM {schema}.refuse_untrusted_partitions(
-    ids || ARRAY(SELECT {schema}.relation(name) FROM jsonb_path_query(definitions, '$[*].ancestors[*]') AS name WHERE name <> 'null'),
-    ARRAY(SELECT {schema}.relation(name) FROM jsonb_path_query(definitions, '$[*].parts[*].other') AS name WHERE name <> 'null'),
+    ids || ARRAY(SELECT {schema}.relation(name) FROM jsonb_array_elements(definitions) AS d, jsonb_array_elements(nullif(d -> 'ancestors', 'null')) AS name WHERE name <> 'null'),
+    ARRAY(SELECT {schema}.relation(p -> 'other') FROM unnest(wanted) AS w, jsonb_array_elements(w) AS p WHERE p -> 'other' <> 'null'),
     definitions @> '[{"has_other_owner": true}]' OR EXISTS (SELECT FROM unnest(ids) AS t WHERE {schema}.has_other_owner(t)));
   FOR one IN SELECT p.removal AS statement, CASE p.stage WHEN 5 THEN p.role END AS role FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), {schema}.parts(r.id) AS p
       WHERE p.removal IS NOT NULL AND NOT {schema}.is_unusable({schema}.relation(p.other), ids)

@@ -5,7 +5,7 @@
 CREATE FUNCTION {schema}.next_span() RETURNS bigint[] LANGUAGE plpgsql SET enable_seqscan = off SET enable_tidscan = on AS $$
 DECLARE
   mark record;
-  top bigint := pg_current_xact_id()::text::bigint;
+  top bigint := txid_current();
   top_age int := age((top & 4294967295)::text::xid);
   since bigint := coalesce(nullif(current_setting('pgleap.since', true), ''), '0');
 BEGIN
@@ -17,7 +17,7 @@ END $$;
 
 CREATE FUNCTION {schema}.is_written(xmin xid, cmin cid, span bigint[]) RETURNS boolean LANGUAGE sql AS $$
   SELECT CASE WHEN age(xmin) NOT BETWEEN span[3] AND span[2] THEN false WHEN cmin::text::bigint < span[4] THEN false
-    ELSE pg_xact_status((span[1] + span[2] - age(xmin))::text::xid8) = 'in progress' END
+    ELSE txid_status(span[1] + span[2] - age(xmin)) = 'in progress' END
 $$;
 
 -- Names are compared without quotes, because each major version quotes its own keywords. They also name transforms differently.
@@ -128,7 +128,7 @@ DECLARE alter_table text := 'ALTER TABLE ' || id::regclass;
 BEGIN
   RETURN QUERY SELECT object || p.aspect, p.state, c.xmin, c.cmin, NULL FROM pg_class c, LATERAL (VALUES
       (': properties', concat_ws(' ', CASE c.relkind WHEN 'r' THEN c.relpersistence END, c.relrowsecurity, c.relforcerowsecurity, c.reloptions,
-        (SELECT amname FROM pg_am WHERE oid = c.relam AND c.relkind <> 'p'), nullif(c.reloftype, 0)::regtype, ARRAY(SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno))),
+        coalesce((SELECT amname FROM pg_am WHERE oid = c.relam AND c.relkind <> 'p'), CASE WHEN c.relkind IN ('r', 'm') THEN 'heap'::name END), nullif(c.reloftype, 0)::regtype, ARRAY(SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno))),
       (': partitioning definition', {schema}.normalized(concat(CASE c.relkind WHEN 'p' THEN pg_get_partkeydef(id) END, pg_get_expr(c.relpartbound, id)))),
       (': privileges', {schema}.privileges(coalesce(c.relacl, acldefault(CASE c.relkind WHEN 'S' THEN 's' ELSE 'r' END::"char", c.relowner)))))
     AS p(aspect, state) WHERE c.oid = id;
@@ -229,11 +229,13 @@ DECLARE
     || coalesce((SELECT jsonb_object_agg(p.key, p.state) FROM {schema}.describe_all(replay -> 'objects') AS p), '{}');
   -- From version 14 on, EXTRACT, AT TIME ZONE and the like are no longer printed as function calls.
   printed_alike boolean := ((facts ->> 'version')::int < 140000) = (current_setting('server_version_num')::int < 140000);
+  has_long_floats boolean := least((facts ->> 'version')::int / 10000, {schema}.major()) < 12;
   special text := 'extract|date_part|timezone|substring|position|overlay|trim|overlaps|normalize|collation';
 BEGIN
   RETURN QUERY SELECT * FROM (
     SELECT e.key, e.value, states ->> e.key FROM jsonb_each_text(facts -> 'states') AS e
     WHERE CASE WHEN states ? e.key THEN states ->> e.key <> e.value AND (printed_alike OR e.value !~* special OR states ->> e.key !~* special)
+        AND NOT (has_long_floats AND {schema}.has_equal_floats(e.value, states ->> e.key))
       -- VACUUM FULL, which is not replicated, writes that value into the rows.
       ELSE e.key !~ ': value in existing rows$' END
     UNION ALL SELECT s.key, 'unchanged', 'changed' FROM jsonb_each_text(states) AS s WHERE s.value = 'exists' AND NOT facts -> 'objects' ? s.key

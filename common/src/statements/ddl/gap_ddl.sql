@@ -33,12 +33,13 @@ DECLARE
   own name := 'pgleap_gap_' || pg_backend_pid();
   ids uuid[];
 BEGIN
-  PERFORM pg_copy_logical_replication_slot(slot, own, true);
+  -- Without a copy, this fails while the slot is in use. Then it either moves on, or is released by a worker that waits for the result.
+  IF {schema}.major() < 12 THEN own := slot; ELSE PERFORM pg_copy_logical_replication_slot(slot, own, true); END IF;
   -- An Insert message of pgoutput begins with the table's OID. Its first value follows 13 bytes.
   ids := ARRAY(SELECT encode(substring(data FROM 14 FOR 36), 'escape')::uuid FROM pg_logical_slot_peek_binary_changes(own, NULL, 1000000,
       'proto_version', '1', 'publication_names', (SELECT quote_ident(pubname) FROM pg_publication WHERE oid = {schema}.publication()))
     WHERE substring(data FOR 5) = 'I'::bytea || oidsend('{schema}.ddl'::regclass));
-  PERFORM pg_drop_replication_slot(own);
+  PERFORM pg_drop_replication_slot(own) WHERE own <> slot;
   RETURN ids;
 END $$;
 
@@ -49,15 +50,15 @@ DECLARE
   after timestamptz := request ->> 'after';
   slot record;
   missed uuid[];
-  latest pg_lsn;
+  may_be_open boolean;
 BEGIN
   SELECT * INTO slot FROM pg_replication_slots WHERE slot_name::text = request ->> 'slot' AND database = current_database()
     AND starts_with(slot_name, {schema_name}) AND confirmed_flush_lsn IS NOT NULL AND restart_lsn IS NOT NULL;
   IF NOT FOUND THEN RAISE 'the replication slot of the subscription is missing or invalid'; END IF;
-  SELECT array_agg(id), max((facts ->> 'lsn')::pg_lsn) INTO missed, latest FROM {schema}.ddl
+  SELECT array_agg(id), bool_or((facts ->> 'lsn')::pg_lsn >= slot.restart_lsn) INTO missed, may_be_open FROM {schema}.ddl
   WHERE outcome IS NULL AND tag NOT IN ('TRUNCATE', 'DEFINITION') AND at > after AND NOT known ? id::text AND (facts ->> 'lsn')::pg_lsn < slot.confirmed_flush_lsn;
   -- A transaction that was open at the confirmed position is still to come. Its earlier rows need the earlier schema.
-  IF latest >= slot.restart_lsn THEN missed := ARRAY(SELECT unnest(missed) EXCEPT SELECT unnest({schema}.upcoming_ddl(slot.slot_name))); END IF;
+  IF may_be_open THEN missed := ARRAY(SELECT unnest(missed) EXCEPT SELECT unnest({schema}.upcoming_ddl(slot.slot_name))); END IF;
   RETURN (SELECT jsonb_build_object('token', request -> 'token', 'extensions', (SELECT jsonb_object_agg(extname, extversion) FROM pg_extension),
       'lost', ARRAY(SELECT key::uuid FROM jsonb_each(known) WHERE value = 'true' EXCEPT SELECT id FROM {schema}.ddl),
       'statements', coalesce(jsonb_agg(entry ORDER BY bytes_before), '[]'), 'is_complete', count(*) = coalesce(cardinality(missed), 0))

@@ -13,19 +13,14 @@ CREATE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   announce oid := '{schema}.announce_truncate'::regproc;
   referenced regclass;
-  id oid;
 BEGIN
   FOREACH referenced IN ARRAY {schema}.logged(ARRAY(SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
     WHERE contype = 'f' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce)))
   LOOP
     BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', referenced);
-      id := pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index');
       -- Type 34 is BEFORE TRUNCATE FOR EACH STATEMENT.
-      INSERT INTO pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid, tgconstrindid, tgconstraint,
-        tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
-      VALUES (id, referenced, 0, 'pgleap_truncate_' || id, announce, 34, 'A', true, 0, 0, 0, false, false, 0, '', '');
-      INSERT INTO pg_depend VALUES ('pg_trigger'::regclass, id, 0, 'pg_class'::regclass, referenced, 0, 'a'), ('pg_trigger'::regclass, id, 0, 'pg_proc'::regclass, announce, 0, 'n');
+      PERFORM {schema}.add_internal_trigger(referenced, 'pgleap_truncate_' || announce, announce, 34, 'A', 'n');
       PERFORM {schema}.invalidate(ARRAY[referenced]);
     EXCEPTION WHEN lock_not_available OR undefined_table THEN
       -- `maintain` tries again.

@@ -15,7 +15,9 @@ CREATE FUNCTION {schema}.owned() RETURNS TABLE (class oid, id oid, owner oid, xm
 $$;
 
 CREATE FUNCTION {schema}.ownership(class oid, id oid) RETURNS jsonb LANGUAGE sql STABLE AS $$
-  SELECT jsonb_build_object('address', to_jsonb(pg_identify_object_as_address(class, id, 0)), 'owner', {schema}.owner(class, id))
+  -- Old minor releases cannot return the address of an event trigger.
+  SELECT jsonb_build_object('address', coalesce((SELECT jsonb_build_object('type', 'event trigger', 'object_names', ARRAY[evtname], 'object_args', '[]'::jsonb)
+    FROM pg_event_trigger WHERE tableoid = class AND oid = id), to_jsonb(pg_identify_object_as_address(class, id, 0))), 'owner', {schema}.owner(class, id))
 $$;
 
 -- The bootstrap superuser's objects whose owner ALTER can change, and whose catalog rows are not older than `horizon`.
@@ -44,7 +46,7 @@ END $$;
 
 CREATE FUNCTION {schema}.send_changed_owners() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  horizon bigint := pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295;
+  horizon bigint := txid_snapshot_xmin(txid_current_snapshot()) & 4294967295;
   -- An object may have been created and given to the bootstrap superuser in between, so statements count too.
   digest text := (SELECT concat_ws(' ', sum(hashtextextended(concat_ws(' ', class, id, owner), 0)),
     (SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'CLUSTER', 'TRUNCATE'))) FROM {schema}.owned());

@@ -61,7 +61,7 @@ DECLARE
   streams oid[] := ARRAY(SELECT id FROM {schema}.streams() WHERE {schema}.is_split()) || subscription;
 BEGIN
   DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
-  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', NULL FROM unnest(wanted) AS t
+  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', '0/0' FROM unnest(wanted) AS t
   WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND NOT {schema}.is_stale(t);
 END $$;
 

@@ -81,11 +81,11 @@ END $$;
 -- them. A partition gets them from its root, so the root becomes stale.
 CREATE FUNCTION {schema}.add_columns(of_table oid, columns jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  root regclass := coalesce(pg_partition_root(of_table), of_table);
+  root regclass := coalesce((SELECT c.oid FROM pg_partition_ancestors(of_table) AS a(relid) JOIN pg_class c ON c.oid = a.relid WHERE NOT c.relispartition), of_table);
   action text;
 BEGIN
   FOREACH action IN ARRAY ARRAY(SELECT format(CASE WHEN attname IS NULL THEN 'ADD %I text' ELSE 'ALTER %I DROP EXPRESSION' END, name)
-    FROM jsonb_array_elements_text(columns) AS name LEFT JOIN pg_attribute ON attrelid = of_table AND attname = name::name WHERE attgenerated IS DISTINCT FROM '')
+    FROM jsonb_array_elements_text(columns) AS name LEFT JOIN pg_attribute ON attrelid = of_table AND attname = name::name WHERE attname IS NULL OR attgenerated <> '')
   LOOP
     IF NOT {schema}.is_stale(root) THEN PERFORM {schema}.make_stale(root); END IF;
     EXECUTE format('ALTER TABLE %s %s', root, action);
@@ -188,7 +188,7 @@ BEGIN
     PERFORM {schema}.track(ids), {schema}.add_equality(ids);
     PERFORM {schema}.quote_in_copies(true) FROM jsonb_array_elements_text(answer -> 'keywords') AS word WHERE quote_ident(word) = word LIMIT 1;
     -- In this state, the worker first drops a slot that an earlier copy has left.
-    UPDATE pg_subscription_rel SET srsubstate = 'd' FROM jsonb_array_elements(tables) AS d
+    UPDATE pg_subscription_rel SET srsubstate = 'd', srsublsn = coalesce(srsublsn, '0/0') FROM jsonb_array_elements(tables) AS d
     WHERE srsubid = {schema}.subscription() AND srrelid = {schema}.relation(d -> 'name') AND d -> 'published' = 'true';
   EXCEPTION WHEN OTHERS THEN
     IF {schema}.is_transient(SQLSTATE) THEN RAISE; END IF;

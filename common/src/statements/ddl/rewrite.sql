@@ -2,7 +2,7 @@
 
 -- Whether calls of a function are immutable. The defaults of its arguments need not be.
 CREATE FUNCTION {schema}.is_immutable(function pg_proc) RETURNS boolean LANGUAGE sql STABLE AS $$
-  SELECT function.provolatile = 'i' AND (function.oid < 16384 OR concat(function.proargdefaults) !~ 'FUNCEXPR|OPEXPR|SQLVALUEFUNCTION|COERCEVIAIO')
+  SELECT function.provolatile = 'i' AND (function.pronamespace = 'pg_catalog'::regnamespace OR concat(function.proargdefaults) !~ 'FUNCEXPR|OPEXPR|SQLVALUEFUNCTION|COERCEVIAIO')
 $$;
 
 -- Whether a stored expression is immutable.
@@ -41,7 +41,8 @@ CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RET
        'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id) || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END), ', ' ORDER BY a.attnum)
      FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
      WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
-    CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) ELSE (SELECT ' USING ' || quote_ident(amname) FROM pg_am WHERE oid = c.relam) END,
+    CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) ELSE (SELECT ' USING ' || quote_ident(amname) FROM pg_am WHERE oid = c.relam
+      AND (amname <> 'heap' OR {has_access_methods})) END,
     (SELECT ' WITH (' || string_agg(format('%I = %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(c.reloptions)),
     (SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace WHERE oid = c.reltablespace))
   FROM pg_class c WHERE c.oid = id
@@ -57,10 +58,10 @@ $$;
 -- unless it exists.
 CREATE FUNCTION {schema}.keep_bound(source jsonb) RETURNS text LANGUAGE sql AS $$
   SELECT coalesce((SELECT format('DO %L; ', format('BEGIN ALTER TABLE %s ADD CONSTRAINT %I %s; EXCEPTION WHEN duplicate_object THEN NULL; END',
-      conrelid::regclass, conname, pg_get_constraintdef(oid)))
+      conrelid::regclass, conname, pg_get_constraintdef(k.oid)))
     FROM {schema}.find_relation({schema}.part(source, '^(.*\mDETACH\s+PARTITION\M\s*)({name})'),
       replace(current_setting('pgleap.caller_settings')::jsonb ->> 'search_path', '"$user"', quote_ident(current_setting('pgleap.role')))) AS id
-    JOIN pg_constraint ON conrelid = id AND contype = 'c' ORDER BY oid DESC LIMIT 1), '')
+    JOIN pg_constraint k ON conrelid = id AND contype = 'c' ORDER BY k.oid DESC LIMIT 1), '')
 $$;
 
 -- The comma-separated parts of ALTER TABLE. Those that add a column have its name.

@@ -87,7 +87,7 @@ BEGIN
   IF to_jsonb(first) ? 'substream' THEN UPDATE pg_subscription SET substream = first.substream FROM {schema}.streams() WHERE oid = id; END IF;
   UPDATE pg_subscription_rel SET srsubid = id FROM unnest(tables, numbers) AS t(relation, number) JOIN {schema}.streams() USING (number)
   WHERE srsubid = first.oid AND srrelid = relation AND relation <> ALL (shared);
-  INSERT INTO pg_subscription_rel SELECT id, unnest(shared), 'r' FROM {schema}.streams() WHERE number > 1;
+  INSERT INTO pg_subscription_rel SELECT id, unnest(shared), 'r', '0/0' FROM {schema}.streams() WHERE number > 1;
   INSERT INTO pg_seclabel VALUES (0, 0, 0, 'pgleap streams', array_fill(0, ARRAY[total])::text);
 
   -- A table cannot be truncated without those that reference it. They must not get ahead of it.
@@ -95,12 +95,8 @@ BEGIN
     WHERE contype = 'f' AND srsubid IN (SELECT id FROM {schema}.streams())
       AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = confrelid AND srsubid = own.srsubid));
   -- DROP TRIGGER would lock out readers. Type 31 is BEFORE any change of a row, and 34 is BEFORE TRUNCATE.
-  WITH created AS (INSERT INTO pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid,
-      tgconstrindid, tgconstraint, tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
-    SELECT pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index'), t, 0, '!' || first.subname, '{schema}.guard_stream'::regproc,
-      CASE WHEN t = ANY (shared) THEN 31 ELSE 34 END, 'R', true, 0, 0, 0, false, false, 0, '', '' FROM unnest(guarded) AS t RETURNING oid, tgrelid, tgfoid)
-  INSERT INTO pg_depend SELECT 'pg_trigger'::regclass, oid, 0, class, id, 0, 'a' FROM created,
-    LATERAL (VALUES ('pg_class'::regclass, tgrelid), ('pg_proc'::regclass, tgfoid)) AS referenced(class, id);
+  PERFORM {schema}.add_internal_trigger(t, '!' || first.subname, '{schema}.guard_stream', CASE WHEN t = ANY (shared) THEN 31 ELSE 34 END, 'R', 'a')
+  FROM unnest(guarded) AS t;
   UPDATE pg_class SET relhastriggers = true WHERE oid = ANY (guarded);
 END $$;
 
@@ -134,7 +130,7 @@ BEGIN
   SELECT * INTO STRICT slowest FROM {schema}.streams() ORDER BY origin NULLS FIRST, number LIMIT 1;
   IF slowest.origin IS NULL THEN RAISE 'stream % has lost its replication origin', slowest.number; END IF;
   WITH moved AS (DELETE FROM pg_subscription_rel USING {schema}.streams() WHERE srsubid = id RETURNING srrelid, origin)
-  INSERT INTO pg_subscription_rel SELECT first, srrelid, CASE WHEN min(origin) > slowest.origin THEN 's' ELSE 'r' END::"char", min(origin) FROM moved GROUP BY srrelid;
+  INSERT INTO pg_subscription_rel SELECT first, srrelid, CASE WHEN (array_agg(origin ORDER BY origin))[1] > slowest.origin THEN 's' ELSE 'r' END::"char", (array_agg(origin ORDER BY origin))[1] FROM moved GROUP BY srrelid;
   -- Setting an origin back could not be rolled back, so two of them swap their names.
   UPDATE pg_replication_origin SET roname = 'pgleap_' || first WHERE roname = 'pg_' || slowest.id;
   UPDATE pg_replication_origin SET roname = 'pg_' || slowest.id WHERE roname = 'pg_' || first;

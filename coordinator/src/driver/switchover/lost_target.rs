@@ -120,6 +120,12 @@ impl Attempt<'_> {
     async fn check_not_seen_open(&self) -> Result<(), String> {
         let (from, to) =
             (self.topology.leader(self.switchover.to.other()), self.topology.leader(self.switchover.to));
+        if from.host == to.host {
+            return Err(format!(
+                "node \"{}\" is on the same host; wait for a failover of the target cluster",
+                from.what.name
+            ));
+        }
         let others = self.topology.nodes.iter().map(|(_, at)| at);
         let others = others.filter(|at| at.host != to.host && !self.is_abandoned(&at.host));
         let replies = join_all(others.map(async |at| (at, self.writer_seen_by(at).await))).await;

@@ -376,7 +376,9 @@ async fn finish_works_although_reverse_replication_never_starts() {
     let served = |op: &Operation| op.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served);
     coordinator.until("clients are served", served).await;
     assert_eq!(named(&calls(&fixture), "resume").len(), 2);
-    coordinator.propose(Command::Finish { operation: OP.into(), decommission: false }).await;
+    coordinator
+        .propose(Command::Finish { operation: OP.into(), takeover: Default::default(), decommission: false })
+        .await;
     coordinator.until("it is finished", |op| op.status == Status::Finished).await;
     let traffic = coordinator.operation().traffic.clone();
     assert!(traffic.last.unwrap().decided && traffic.writer == Side::New);

@@ -28,7 +28,7 @@ fn run(view: &View<'_>) -> Verdict {
         problems.extend(missing_in(&binaries.bin_dir, &node.spec.host, &missing, "cluster.old.bin_dir"));
         problems.extend(missing_waldump(node.facts, &node.spec.host));
     }
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         for (facts, key) in installations(view, node) {
             let Some(binaries) = facts.binaries.as_ref() else { continue };
             has_facts = true;

@@ -6,7 +6,7 @@ pub(super) const CHECK: Check = Check {
     name: "checksums",
     verifies: "All nodes have the same data checksum setting. It also reports if checksums are disabled.",
     why: "pg_upgrade requires the same checksum setting on both clusters. The new cluster inherits the setting of the node it is cloned from.",
-    hint: "If a node differs, stop it and run pg_checksums, or clone it again. If checksums are disabled everywhere, no action is required; pg_checksums can enable them before or after the upgrade.",
+    hint: "If a node differs, stop it and run pg_checksums, or clone it again. If checksums are disabled everywhere, no action is required; enable_checksums in the fleet file enables them on the new cluster.",
     run,
 };
 
@@ -29,11 +29,11 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
-    if leader.data_checksum_version == 0 {
+    if leader.data_checksum_version == 0 && !view.cluster.new.enable_checksums {
         problems.push(Problem::note(
             format!("cluster {}", view.cluster.name),
             "data checksums are off, and will stay off on the new cluster",
-            "To enable them, run pg_checksums on both clusters before the upgrade, or on the new cluster afterwards.",
+            "To enable them on the new cluster, add enable_checksums = true to [cluster.new].",
         ));
     }
     Some(problems)

@@ -84,7 +84,9 @@ fn unusable(subject: &str, directory: &DirectoryFacts) -> Option<Problem> {
 }
 
 fn is_adopted(view: &View<'_>, node: &str) -> bool {
-    view.new.iter().any(|new| new.spec.name == node && new.seed_server().is_some())
+    view.new
+        .iter()
+        .any(|new| new.spec.name == node && (new.seed_server().is_some() || new.spec.borrow.is_some()))
 }
 
 #[cfg(test)]

@@ -46,7 +46,12 @@ fn run(view: &View<'_>) -> Verdict {
         let mut add =
             |directory: &pgleap_proto::agent::DirectoryFacts, path, size: u64, files: u64, wal: u64| {
                 let need = needs.entry((node.spec.host.as_str(), directory.device)).or_default();
-                need.bytes += with_margin(size) - if adopted { size } else { 0 };
+                // A borrowed member already runs with the free space that it has.
+                need.bytes += if node.spec.borrow.is_some() {
+                    size / 100
+                } else {
+                    with_margin(size) - if adopted { size } else { 0 }
+                };
                 need.wal += wal;
                 need.files += files;
                 (need.free, need.inodes) = (directory.free_bytes, directory.free_inodes);

@@ -23,7 +23,7 @@ fn run(view: &View<'_>) -> Verdict {
     }
     let mut problems = Vec::new();
     let mut has_facts = false;
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         for (facts, _) in installations(view, node) {
             // An empty list means that the agent could not read the directory, because every installation has
             // plpgsql.

@@ -2,12 +2,12 @@
 //! needs synchronized slots (17 and later). A promoted subscriber needs trailing slots, and a login that depends
 //! on the password file.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::units::bytes;
 use pgleap_proto::agent::ServerFacts;
 
 use super::{Check, Problem, Verdict, View, databases, few, number, setting};
-use crate::check::FAILOVER_SLOTS;
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
@@ -37,7 +37,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             format!("cluster {}", view.cluster.name),
             format!(
-                "logical slots do not survive a failover before PostgreSQL {FAILOVER_SLOTS}: if the {side} cluster fails over while it accepts writes, {cost}"
+                "logical slots do not survive a failover before PostgreSQL 17: if the {side} cluster fails over while it accepts writes, {cost}"
             ),
             format!(
                 "No setting is required, and the repair is automatic, but no switchover is possible during it. Avoid planned failovers of the {side} cluster while it accepts writes."
@@ -46,7 +46,7 @@ fn run(view: &View<'_>) -> Verdict {
     };
     let (mut problems, count) = (logins(view, &cost), databases.len() as i64);
     if !standbys.is_empty() {
-        if view.cluster.old.version < FAILOVER_SLOTS {
+        if !PgVersion(view.cluster.old.version).has(Feature::FailoverSlots) {
             problems.push(without_failover_slots("old"));
         } else {
             problems.extend(standbys.iter().filter_map(|(node, server)| standby(node, server, &cost)));
@@ -55,7 +55,7 @@ fn run(view: &View<'_>) -> Verdict {
         problems.extend(new_trailing_slots(view, count, &cost));
     }
     if view.new.len() > 1 {
-        if view.cluster.new.version < FAILOVER_SLOTS {
+        if !PgVersion(view.cluster.new.version).has(Feature::FailoverSlots) {
             problems.push(without_failover_slots("new"));
         }
         problems.extend(old_trailing_slots(leader, count, &cost));

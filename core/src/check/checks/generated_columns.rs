@@ -1,5 +1,7 @@
 //! Tables with generated columns that PostgreSQL 18 cannot publish completely.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
@@ -10,11 +12,8 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-/// The first major that refuses such tables.
-const SINCE: u32 = 18;
-
 fn run(view: &View<'_>) -> Verdict {
-    if view.cluster.new.version < SINCE {
+    if !PgVersion(view.cluster.new.version).has(Feature::StrictGeneratedIdentity) {
         return Some(Vec::new());
     }
     in_databases(

@@ -1,5 +1,7 @@
 //! The new major supports the old cluster's locale provider and encoding.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
@@ -16,7 +18,7 @@ fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
     for db in &server.databases {
         let subject = format!("database \"{}\"", db.name);
-        if db.locale_provider == "b" && new < 17 {
+        if db.locale_provider == "b" && !PgVersion(new).has(Feature::BuiltinLocale) {
             problems.push(Problem::error(
                 subject,
                 format!(
@@ -24,7 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
                 ),
                 "Upgrade to PostgreSQL 17 or later.",
             ));
-        } else if db.encoding == "MULE_INTERNAL" && new >= 19 {
+        } else if db.encoding == "MULE_INTERNAL" && PgVersion(new).has(Feature::NoMuleEncoding) {
             problems.push(Problem::error(
                 subject,
                 format!("encoding {} is not supported by PostgreSQL {new}", db.encoding),

@@ -12,6 +12,7 @@ mod application_names;
 mod archiving;
 mod attribute_options;
 mod binaries;
+mod borrowing;
 mod certificates;
 mod checksums;
 mod collations;
@@ -37,6 +38,7 @@ mod locale;
 mod long_transactions;
 mod materialized_views;
 mod minor_faults;
+mod old_major;
 mod other_replication;
 mod patroni;
 mod patroni_members;
@@ -65,6 +67,7 @@ mod schedulers;
 mod search_path;
 mod senders;
 mod sequences;
+mod shared_hosts;
 mod slots;
 mod standby_minor;
 mod subscriptions;
@@ -92,7 +95,10 @@ pub static TABLE: &[Check] = &[
     patroni_mode::CHECK,
     patroni_seed::CHECK,
     patroni_new::CHECK,
+    borrowing::CHECK,
+    shared_hosts::CHECK,
     versions::CHECK,
+    old_major::CHECK,
     binaries::CHECK,
     release_sets::CHECK,
     standby_minor::CHECK,
@@ -241,7 +247,7 @@ fn installations<'a>(view: &View<'a>, node: &NewView<'a>) -> Vec<(&'a NodeFacts,
 /// directory of a seed may already hold a standby, which pgleap adopts.
 fn new_directories<'a>(view: &View<'a>) -> Vec<(&'a str, Fills, &'a DirectoryFacts)> {
     let mut found = Vec::new();
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         let name = node.spec.name.as_str();
         let directory = |facts: Option<&'a NodeFacts>| facts.and_then(|facts| facts.data_dir.as_ref());
         found.extend(directory(node.seed).map(|d| (name, Fills::Seed, d)));

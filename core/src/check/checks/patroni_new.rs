@@ -39,7 +39,7 @@ fn run(view: &View<'_>) -> Verdict {
     };
     let mut problems = Vec::new();
     let mut names: BTreeMap<&str, &str> = BTreeMap::new();
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         let facts = node.node?.patroni_to_come.as_ref()?;
         let wrong = |message: String, hint: String| Problem::error(subject(node), message, hint);
         problems.extend(facts.complaints.iter().map(|one| patroni_problem(subject(node), one)));

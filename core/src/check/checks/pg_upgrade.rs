@@ -20,7 +20,13 @@ struct Refused {
     hint: &'static str,
 }
 
-const REFUSED: [Refused; 7] = [
+const REFUSED: [Refused; 8] = [
+    Refused {
+        question: "oid-tables",
+        since: 12,
+        what: "tables WITH OIDS",
+        hint: "If no application uses their OIDs, run ALTER TABLE ... SET WITHOUT OIDS, which rewrites the table.",
+    },
     Refused {
         question: "names",
         since: 19,

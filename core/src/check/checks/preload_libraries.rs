@@ -25,7 +25,7 @@ fn run(view: &View<'_>) -> Verdict {
         .collect();
     let mut problems = Vec::new();
     let mut has_facts = false;
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         for (facts, _) in installations(view, node) {
             let Some(binaries) = facts.binaries.as_ref().filter(|b| !b.libraries_available.is_empty()) else {
                 continue;

@@ -1,5 +1,7 @@
 //! Indexes that the new major interprets differently than the old one.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
@@ -10,19 +12,13 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-/// The first major in which the provider counts.
-const SINCE: u32 = 18;
-
 const AFFECTED_INDEXES_SQL: &str = "SELECT i.indexrelid::regclass FROM pg_index i JOIN pg_opclass o ON o.oid = ANY (i.indclass) \
     WHERE o.opcname ~ 'trgm|tsvector|tsquery'";
-
-/// From this major on, databases can have the provider `builtin`, whose Unicode comes with the server.
-const BUILTIN_SINCE: u32 = 17;
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
     let (old, new) = (view.cluster.old.version, view.cluster.new.version);
-    if old >= BUILTIN_SINCE && new > old {
+    if PgVersion(old).has(Feature::BuiltinLocale) && new > old {
         let builtin = server.databases.iter().filter(|db| db.allow_connections && db.locale_provider == "b");
         let note = |name: &str| {
             Problem::note(
@@ -33,7 +29,7 @@ fn run(view: &View<'_>) -> Verdict {
         };
         return Some(builtin.map(|db| note(&db.name)).collect());
     }
-    if old >= SINCE || new < SINCE {
+    if PgVersion(old).has(Feature::ProviderTextSearch) || !PgVersion(new).has(Feature::ProviderTextSearch) {
         return Some(Vec::new());
     }
     let others = server.databases.iter().filter(|db| db.allow_connections && db.locale_provider != "c");

@@ -1,5 +1,7 @@
 //! Row-level security that also applies to the owner of a table.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
@@ -10,11 +12,8 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-/// The first major in which subscriptions apply changes as the table's owner.
-const SINCE: u32 = 16;
-
 fn run(view: &View<'_>) -> Verdict {
-    if view.cluster.new.version < SINCE {
+    if !PgVersion(view.cluster.new.version).has(Feature::ApplyAsOwner) {
         return Some(Vec::new());
     }
     in_databases(

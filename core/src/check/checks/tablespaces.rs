@@ -24,7 +24,8 @@ fn run(view: &View<'_>) -> Verdict {
             ));
             continue;
         }
-        for node in view.new.iter().filter(|node| node.seed_server().is_none()) {
+        for node in view.new.iter().filter(|node| node.seed_server().is_none() && node.spec.borrow.is_none())
+        {
             let mapped = node.spec.tablespaces.iter().any(|map| map.from == *location);
             if mapped {
                 continue;

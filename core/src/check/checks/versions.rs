@@ -30,7 +30,7 @@ fn run(view: &View<'_>) -> Verdict {
         }
     }
     let mut minors: Vec<(u32, &str)> = Vec::new();
-    for node in &view.new {
+    for node in view.new.iter().chain(&view.later) {
         for (facts, key) in installations(view, node) {
             let major = if key == "bin_dir" { new } else { old };
             let Some(binaries) = facts.binaries.as_ref() else { continue };

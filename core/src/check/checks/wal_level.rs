@@ -1,5 +1,7 @@
 //! The old primary writes the WAL that logical decoding and a copy of its replica need.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
@@ -13,7 +15,8 @@ pub(super) const CHECK: Check = Check {
 fn run(view: &View<'_>) -> Verdict {
     let (leader, server) = (view.leader()?, view.leader_server()?);
     let level = setting(server, "wal_level");
-    let decodes = level == "logical" || level == "replica" && view.cluster.old.version >= 19;
+    let decodes = level == "logical"
+        || level == "replica" && PgVersion(view.cluster.old.version).has(Feature::DynamicWalLevel);
     let found = (!decodes).then(|| {
         Problem::error(
             format!("node {} on {}", leader.spec.name, leader.spec.host),

@@ -13,7 +13,10 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let path = new_path(c, n);
             let key = format!("{path}.data_dir");
             let unusable = |key: &str, value: &str| value.is_empty() || reader.is_faulty(key);
-            if unusable(&key, &node.data_dir) || unusable(&format!("{path}.seed_dir"), &node.seed_dir) {
+            if node.replace.is_some()
+                || unusable(&key, &node.data_dir)
+                || unusable(&format!("{path}.seed_dir"), &node.seed_dir)
+            {
                 continue;
             }
             let Some((seed, data)) = below_parent(&node.seed_dir, &node.data_dir) else {

@@ -1,5 +1,6 @@
 //! Rules that relate the keys of a fleet file to each other, one rule in each file.
 
+mod borrowing;
 mod directories;
 mod endpoints;
 mod environment;
@@ -18,7 +19,7 @@ use super::spec::FleetSpec;
 pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
 /// All rules, with those whose faults matter most first.
-const RULES: [fn(&FleetSpec, &Reader<'_>); 11] = [
+const RULES: [fn(&FleetSpec, &Reader<'_>); 12] = [
     names::apply,
     hosts::apply,
     versions::apply,
@@ -27,6 +28,7 @@ const RULES: [fn(&FleetSpec, &Reader<'_>); 11] = [
     endpoints::apply,
     layout::apply,
     patroni::apply,
+    borrowing::apply,
     traffic::apply,
     guard::apply,
     rollout::apply,

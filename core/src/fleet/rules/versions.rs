@@ -1,6 +1,8 @@
 //! Versions: the new major is not older than the old one. A newer major has its own binaries and directories.
 //! In a move the major stays the same, and seed and new node are one.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::super::reader::Reader;
 use super::super::spec::{ClusterSpec, FleetSpec};
 use super::new_path;
@@ -16,6 +18,10 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 message,
                 format!("Use {old} for a move to other hosts, or a later major version."),
             );
+        }
+        if old > 0 && cluster.options.streams.is_some() && !PgVersion(old).has(Feature::NullableSlotName) {
+            let message = format!("additional streams require PostgreSQL 13 or later, not {old}");
+            reader.fault(&format!("cluster[{c}].options.streams"), message, "Remove the key.");
         }
         if cluster.is_move() {
             check_move(c, cluster, reader);

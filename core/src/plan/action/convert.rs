@@ -1,5 +1,6 @@
 //! Actions of the convert phase: the seed becomes a server of its own.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{
     Action, CleanPromoted, CreateMarker, CreateSlots, DdlPolicy, DropPhysicalSlot, HaltStandby, Publish,
@@ -8,7 +9,6 @@ use pgleap_proto::step::{
 
 use super::super::draft::Draft;
 use super::of;
-use crate::check::FAILOVER_SLOTS;
 use crate::fleet::NewNodeSpec;
 
 pub(in crate::plan) fn publish(draft: &Draft<'_>, _: &NewNodeSpec) -> Action {
@@ -43,7 +43,7 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Actio
         slots: draft.slots.clone(),
         timeout_ms: draft.cluster.options.slot_timeout_ms,
         // PostgreSQL before 17 has no failover slots.
-        failover: draft.cluster.old.version >= FAILOVER_SLOTS,
+        failover: PgVersion(draft.cluster.old.version).has(Feature::FailoverSlots),
         trailing_slots: !draft.cluster.new_replicas().is_empty(),
     }))
 }

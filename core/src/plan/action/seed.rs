@@ -30,6 +30,7 @@ pub(in crate::plan) fn clone_seed(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
         slot: draft.physical_slot(node),
         system_identifier: draft.server.system_identifier,
         upstream_data_dir: draft.upstream_node_of(node).data_dir,
+        neighbor: draft.neighbor(node).filter(|_| node.borrow.is_none()),
         ..CloneNode::default()
     }))
 }

@@ -5,8 +5,8 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{
     Action, Analyze, CloneNode, CreateMarker, CreatePhysicalSlot, DatabaseCollations, DropPhysicalSlot,
-    FenceNode, HandOver, HandOverReplica, OfferFiles, RefreshCollations, Relink, StartLeader, StartReplica,
-    StopLeader, StopReplica, UpdateExtensions, Upgrade, VerifyRelink,
+    EnableChecksums, FenceNode, HandOver, HandOverReplica, OfferFiles, RefreshCollations, Relink,
+    StartLeader, StartReplica, StopLeader, StopReplica, UpdateExtensions, Upgrade, VerifyRelink,
 };
 
 use super::super::draft::Draft;
@@ -107,6 +107,7 @@ pub(in crate::plan) fn clone_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         only_if_unverified: true,
         verified: false,
         replace: true,
+        neighbor: None,
         upstream_data_dir: draft.leader_node().data_dir,
     }))
 }
@@ -170,5 +171,12 @@ pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Action 
         node: Some(draft.cluster.served_node(node)),
         old_major: draft.cluster.old.version,
         jobs: draft.jobs,
+    }))
+}
+
+pub(in crate::plan) fn enable_checksums(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    of(Kind::EnableChecksums(EnableChecksums {
+        node: Some(draft.cluster.new_node(node)),
+        is_replaced: false,
     }))
 }

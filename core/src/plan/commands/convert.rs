@@ -3,8 +3,8 @@
 use super::super::draft::Draft;
 use super::super::quote::psql;
 use super::{SLOTS_LSN, start_server, stop_server};
-use crate::check::FAILOVER_SLOTS;
 use crate::fleet::NewNodeSpec;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::{conninfo, literal};
 use pgleap_common::statements::{self, identity};
 use pgleap_proto::step::DatabaseSlot;
@@ -19,7 +19,7 @@ pub(in crate::plan) fn halt(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String
 
 pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let old = draft.old_leader_node();
-    let failover = old.major >= FAILOVER_SLOTS;
+    let failover = PgVersion(old.major).has(Feature::FailoverSlots);
     let make =
         |slot: &DatabaseSlot| psql(&old, &slot.database, &[statements::create_slot(&slot.slot, failover)]);
     let mut commands: Vec<String> = draft.slots.iter().map(make).collect();

@@ -7,9 +7,11 @@ pub(super) mod check;
 pub(super) mod convert;
 pub(super) mod replicate;
 pub(super) mod route;
+pub(super) mod same_host;
 pub(super) mod seed;
 pub(super) mod upgrade;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::sh;
 use pgleap_common::statements::{self, Subscription, identity};
 use pgleap_proto::node::{Conninfo, Node};
@@ -26,7 +28,7 @@ fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String
     let mut commands = Vec::new();
     for (nth, slot) in slots.iter().enumerate() {
         commands.push(match nth {
-            0 => psql_script(node, &slot.database, &identity::create(publication)),
+            0 => psql_script(node, &slot.database, &identity::create(PgVersion(node.major), publication)),
             _ => format!("# the same statements in database {}", slot.database),
         });
     }

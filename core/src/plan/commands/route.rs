@@ -5,6 +5,7 @@ use super::super::draft::Draft;
 use super::super::quote::{psql, psql_script};
 use super::stop_server;
 use crate::fleet::{BalancerSpec, NewNodeSpec, OldNodeSpec, PoolerKind, PoolerSpec};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::{ident, sh};
 use pgleap_common::statements::{self, ddl};
 use pgleap_proto::step::DatabaseSlot;
@@ -14,6 +15,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
     let mut commands: Vec<String> =
         draft.slots.iter().map(|slot| psql(&old, &slot.database, &statements)).collect();
     let ddl = ddl::create(
+        PgVersion(old.major),
         draft.tag,
         [draft.tag, &draft.reverse_tag()],
         &draft.logins(),

@@ -5,6 +5,7 @@ use super::super::quote::{program, psql};
 use super::start_server;
 use crate::fleet::NewNodeSpec;
 use crate::plan::action::with_copies;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::{conninfo, literal, sh};
 use pgleap_proto::node::SeedPatroni;
 use pgleap_proto::step::DatabaseSlot;
@@ -81,6 +82,11 @@ pub(in crate::plan) fn take_from_patroni(draft: &Draft<'_>, node: &NewNodeSpec) 
 }
 
 pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
+    if let Some(old) = draft.neighbor(node) {
+        let copy =
+            format!("cp -a --reflink=auto {} {}   # in backup mode", sh(&old.data_dir), sh(&node.seed_dir));
+        return vec![if node.borrow.is_some() { "# adopt the borrowed directory".to_owned() } else { copy }];
+    }
     if draft.seed_patroni(node).is_some() {
         return vec![format!("# nothing to do: Patroni has created {}", node.name)];
     }
@@ -132,7 +138,9 @@ pub(in crate::plan) fn init_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
     match setting("data_checksums") {
         "on" => command.push_str(" --data-checksums"),
         // Since 18 initdb enables checksums by default. Older versions do not have this option.
-        _ if new.major >= 18 => command.push_str(" --no-data-checksums"),
+        _ if PgVersion(new.major).has(Feature::ChecksumsByDefault) => {
+            command.push_str(" --no-data-checksums")
+        }
         _ => {}
     }
     vec![command, format!("# copy the settings that PostgreSQL {} supports to {}", new.major, new.data_dir)]

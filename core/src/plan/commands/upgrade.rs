@@ -1,5 +1,6 @@
 //! Commands of the upgrade phase.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{DatabaseFacts, ExtensionFacts};
 
 use super::super::draft::Draft;
@@ -204,7 +205,7 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
         "# then ALTER COLLATION ... REFRESH VERSION".to_owned(),
     ];
     // Since 15 databases have a collation version of their own.
-    if new.major >= 15 {
+    if PgVersion(new.major).has(Feature::DatabaseCollations) {
         commands.push("# and ALTER DATABASE ... REFRESH COLLATION VERSION".to_owned());
     }
     commands
@@ -223,7 +224,7 @@ pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Str
     // Since 18 pg_upgrade transfers statistics, except extended ones (pgupgrade.sgml, "Statistics").
     if draft.cluster.is_move() {
         vec![format!("{vacuumdb} --analyze-only")]
-    } else if new.major >= 18 {
+    } else if PgVersion(new.major).has(Feature::DumpedStatistics) {
         vec![
             format!("{vacuumdb} --analyze-in-stages --missing-stats-only"),
             format!("{vacuumdb} --analyze-only"),
@@ -245,6 +246,14 @@ fn common_parent<'p>(a: &'p str, b: &str) -> &'p str {
         }
     }
     a.get(..end).unwrap_or_default()
+}
+
+pub(in crate::plan) fn enable_checksums(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
+    vec![format!(
+        "{} --enable -D {}",
+        sh(&format!("{}/pg_checksums", draft.cluster.new.bin_dir)),
+        sh(&node.data_dir)
+    )]
 }
 
 #[cfg(test)]

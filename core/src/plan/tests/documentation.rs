@@ -38,7 +38,12 @@ fn the_documentation_is_the_table() {
             Each::ReplicaByPatroni => "each new standby, if Patroni creates the seed",
             Each::Replica => "each new standby",
             Each::New => "each new node",
-            Each::Old => "each old node",
+            Each::BorrowedLeader => "new primary, if it is borrowed",
+            Each::BorrowedReplica => "each new standby, if it is borrowed",
+            Each::Replacing => "each new node, if it replaces a member",
+            Each::BesideOld => "each new node, if its host has an old node",
+            Each::WithChecksums => "each new node, with `enable_checksums`",
+            Each::Retired | Each::Old => "each old node",
             Each::Pooler => "each pooler",
             Each::Balancer => "each balancer",
         };
@@ -49,14 +54,28 @@ fn the_documentation_is_the_table() {
             At::Node => each.trim_start_matches("each ").split(',').next().unwrap(),
         };
         let node = match row.each {
-            Each::Leader | Each::UnderPatroni | Each::LeaderToPatroni | Each::LeaderByPatroni => "*primary*",
-            Each::Replica | Each::ReplicaToPatroni | Each::ReplicaByPatroni => "*standby*",
-            Each::New | Each::Old => "*node*",
+            Each::Leader
+            | Each::UnderPatroni
+            | Each::LeaderToPatroni
+            | Each::LeaderByPatroni
+            | Each::BorrowedLeader => "*primary*",
+            Each::Replica | Each::ReplicaToPatroni | Each::ReplicaByPatroni | Each::BorrowedReplica => {
+                "*standby*"
+            }
+            Each::New
+            | Each::Old
+            | Each::Retired
+            | Each::Replacing
+            | Each::BesideOld
+            | Each::WithChecksums => "*node*",
             Each::Pooler => "*pooler*",
             Each::Balancer => "*balancer*",
         };
         let finish = match row.finish {
             Finish::Keep => "",
+            Finish::Convert => "run by `convert` or `finish`",
+            Finish::RemoveOld => "run by `finish --remove-old`",
+            Finish::TakePort => "run by `finish --take-port`",
             Finish::TakeBack => "yes",
             Finish::TakeBackWhenLeading => "if the new cluster accepts writes",
             Finish::StopOld | Finish::StopNew => "run by `finish --decommission`",

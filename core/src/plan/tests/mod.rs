@@ -99,6 +99,11 @@ fn ancestors<'p>(plan: &'p Plan, id: &str) -> BTreeSet<&'p str> {
 fn acts_on(kind: &Kind) -> Option<&Node> {
     let node = match kind {
         Kind::Rehearse(a) => &a.node,
+        Kind::BorrowMember(a) => &a.node,
+        Kind::ConvertMember(a) => &a.node,
+        Kind::EnableChecksums(a) => &a.node,
+        Kind::RemoveOld(a) => &a.node,
+        Kind::TakePort(a) => &a.node,
         Kind::CreatePhysicalSlot(a) => &a.node,
         Kind::DropPhysicalSlot(a) => &a.node,
         Kind::SeedByPatroni(a) => &a.node,

@@ -201,7 +201,12 @@ fn every_row_generates_steps_and_the_topology_is_complete() {
                 Each::Leader | Each::Replica | Each::Balancer => 1,
                 Each::UnderPatroni | Each::LeaderToPatroni | Each::ReplicaToPatroni => 1,
                 Each::LeaderByPatroni | Each::ReplicaByPatroni => 1,
-                Each::New | Each::Old => 2,
+                Each::New | Each::Old | Each::Retired => 2,
+                Each::BorrowedLeader
+                | Each::BorrowedReplica
+                | Each::Replacing
+                | Each::BesideOld
+                | Each::WithChecksums => 0,
                 Each::Pooler => 5,
             })
             .sum();

@@ -186,7 +186,11 @@ fn retired_cluster_is_stopped_only_on_request_and_last() {
             gate.traffic(5, Kind::Decide, attempt).unwrap();
             gate.traffic(5, Kind::Done, attempt).unwrap();
         }
-        gate.apply(5, Command::Finish { operation: "c-1".into(), decommission }).unwrap();
+        gate.apply(
+            5,
+            Command::Finish { operation: "c-1".into(), takeover: Default::default(), decommission },
+        )
+        .unwrap();
         let undone = run_to_rest(&mut gate.0, "c-1");
         assert_eq!(undone, ["s4", "s3", "s2"]);
         assert_eq!(gate.operation().status, Status::Finished);
@@ -205,7 +209,11 @@ fn abandoned_host_does_not_block_decommission() {
         let attempt = gate.begin(5, Side::New);
         gate.traffic(5, Kind::Decide, attempt).unwrap();
         gate.traffic(5, Kind::Done, attempt).unwrap();
-        gate.apply(5, Command::Finish { operation: "c-1".into(), decommission: true }).unwrap();
+        gate.apply(
+            5,
+            Command::Finish { operation: "c-1".into(), takeover: Default::default(), decommission: true },
+        )
+        .unwrap();
         // Undone on both hosts, and the step that stops the old cluster is about to start, or has started.
         while let Some(StepToRun { id: step, verb: verb @ Verb::Undo }) = runnable(gate.operation()).pop() {
             let attempt = gate.start_step(&step, verb);

@@ -56,7 +56,7 @@ pub(super) fn assert_rejected(gate: &mut Gate, command: Command) {
 }
 
 fn finish() -> Command {
-    Command::Finish { operation: "c-1".into(), decommission: false }
+    Command::Finish { operation: "c-1".into(), takeover: Default::default(), decommission: false }
 }
 
 #[test]

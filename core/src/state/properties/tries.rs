@@ -216,7 +216,9 @@ pub(super) fn traffic(operation: String, what: Kind, attempt: u64) -> Command {
         Kind::TakeBack => Command::TakeBack { operation, attempt, evidence: vec!["not there".into()] },
         Kind::Served => Command::SwitchoverServed { operation, attempt },
         Kind::Done => Command::SwitchoverDone { operation, attempt, pause_us: Some(1), timings: Vec::new() },
-        Kind::Finish => Command::Finish { operation, decommission: attempt % 2 == 1 },
+        Kind::Finish => {
+            Command::Finish { operation, takeover: Default::default(), decommission: attempt % 2 == 1 }
+        }
         Kind::Disturbed => {
             let (reason, evidence) = (reason("it failed over"), Vec::new());
             Command::Disturbed { operation, reason, evidence, failover: attempt % 2 == 1 }

@@ -305,7 +305,9 @@ impl World {
                     Try::Any { step, .. } => start_step(&operation, &format!("s{step}"), Verb::Do),
                     Try::Cancel { .. } => Command::Cancel { operation },
                     Try::Retry { .. } => Command::Retry { operation },
-                    Try::Finish { .. } => Command::Finish { operation, decommission: false },
+                    Try::Finish { .. } => {
+                        Command::Finish { operation, takeover: Default::default(), decommission: false }
+                    }
                     Try::Disturb { .. } => Command::Disturbed {
                         operation,
                         reason: reason("failed over"),

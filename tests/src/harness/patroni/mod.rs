@@ -60,6 +60,8 @@ pub struct PatroniOptions {
     pub wait_for_standbys: bool,
     /// Seconds until another member leads after the leader's daemon has disappeared. At least 20.
     pub ttl: u32,
+    /// Whether agents can start and stop the daemons of the old cluster.
+    pub controlled: bool,
 }
 
 impl Default for PatroniOptions {
@@ -72,6 +74,7 @@ impl Default for PatroniOptions {
             password: false,
             wait_for_standbys: false,
             ttl: 20,
+            controlled: false,
         }
     }
 }
@@ -127,6 +130,9 @@ impl Patroni {
     ) -> Result<Patroni> {
         let etcd = Arc::new(Etcd::start(base)?);
         let mut patroni = Patroni::write_files(base, options, servers, settings, initdb, etcd)?;
+        if patroni.options.controlled {
+            patroni.write_scripts(base)?;
+        }
         patroni.start(base, 0)?;
         patroni.wait_for_leader(0).await?;
         for index in 1..patroni.members.len() {
@@ -175,12 +181,17 @@ impl Patroni {
         etcd: Arc<Etcd>,
     ) -> Result<Patroni> {
         let mut patroni = Patroni::write_files(base, options, servers, settings, &[], etcd)?;
-        for member in &mut patroni.members {
+        patroni.write_scripts(base)?;
+        Ok(patroni)
+    }
+
+    fn write_scripts(&mut self, base: &Base) -> Result<()> {
+        for member in &mut self.members {
             let log = base.join("log").join(format!("patroni-{}.log", member.server.name));
             let directory = member.config.parent().context("a path without a parent")?;
-            member.commands = Some(scripts(base, &patroni.program, &member.config, directory, &log)?);
+            member.commands = Some(scripts(base, &self.program, &member.config, directory, &log)?);
         }
-        Ok(patroni)
+        Ok(())
     }
 
     /// Starts the daemon of a member. Does nothing if it runs.
@@ -191,6 +202,10 @@ impl Patroni {
             return Ok(());
         }
         let name = &member.server.name;
+        if let Some((start, _)) = member.commands.as_ref().filter(|_| self.options.controlled) {
+            ensure!(base.command_on(name, start).status()?.success(), "could not start Patroni of {name}");
+            return Ok(());
+        }
         let mut command = base.command_on(name, program);
         command.arg(&member.config);
         let log = base.join("log").join(format!("patroni-{name}.log"));

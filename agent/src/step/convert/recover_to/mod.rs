@@ -6,7 +6,7 @@
 //! Decoding returns exactly the commits whose record starts there or later (snapbuild.c,
 //! `SnapBuildXactNeedsSkip`). So no transaction is lost, and none is applied twice.
 //!
-//! The step writes no configuration files. It passes all settings on the command line. They apply until the
+//! The step passes all settings on the command line, or in `recovery.conf` for version 11. They apply until the
 //! server is stopped for its upgrade.
 
 mod settings;
@@ -95,7 +95,7 @@ impl RecoverToStep {
             return Ok(Progress::Promoted { running: true, timeline });
         }
         let control = control::read(node, self.data_dir()?).await?;
-        if self.data_dir()?.join("standby.signal").exists() {
+        if standby::is_configured(self.data_dir()?) {
             self.check_not_past(Lsn(control.min_recovery_lsn), "its data files contain changes")?;
             return Ok(Progress::Before { running: false });
         }
@@ -129,12 +129,13 @@ impl RecoverToStep {
 
     /// Whether this step has started the running server, which is in recovery, with this target.
     async fn has_recovery_target(&self, session: &Session) -> Result<bool> {
-        let sql = "SELECT current_setting('recovery_target_lsn'), current_setting('recovery_target_inclusive'), \
-                   current_setting('recovery_target_action')";
-        let row = session.query_one(sql, &[]).await.with_context(|| "could not read the recovery target")?;
-        let target = row.get::<_, &str>(0).parse::<Lsn>();
-        let (inclusive, action): (&str, &str) = (row.get(1), row.get(2));
-        Ok(target == Ok(self.target()?) && inclusive == "off" && action == "promote")
+        let target = self.target()?.to_string();
+        let wanted = [
+            ("recovery_target_lsn", target.as_str()),
+            ("recovery_target_inclusive", "off"),
+            ("recovery_target_action", "promote"),
+        ];
+        standby::has_settings(self.node()?, session, &wanted).await
     }
 
     /// Whether this step has started the promoted server. Otherwise something in it could write or archive.
@@ -319,8 +320,9 @@ impl Step for RecoverToStep {
         if manager.state().await? != ServerState::Stopped {
             manager.stop(StopMode::Fast).await?;
         }
+        crate::pg::recovery_conf::set_overrides(node, &[])?;
         let data_dir = self.data_dir()?;
-        let left_standby = data_dir.join("standby.signal").exists();
+        let left_standby = standby::is_configured(data_dir);
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {
             cx.report.log(
                 "pgleap",

@@ -1,6 +1,7 @@
 //! The settings with which the new primary starts: the target, and protection against everything that must
 //! not happen between its promotion and its upgrade.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 
@@ -107,17 +108,17 @@ fn fixed(major: u32, target: Lsn) -> Vec<(&'static str, &'static str)> {
         // These names belong to the old primary's standbys, so no standby would ever confirm a commit here.
         ("synchronous_standby_names", ""),
     ];
-    if major <= 15 {
+    if !PgVersion(major).has(Feature::NoTriggerFile) {
         settings.push(("promote_trigger_file", ""));
     }
-    if major >= 17 {
+    if PgVersion(major).has(Feature::FailoverSlots) {
         settings.push(("sync_replication_slots", "off"));
         settings.push(("synchronized_standby_slots", ""));
     }
-    if major >= 18 {
+    if PgVersion(major).has(Feature::IdleSlotTimeout) {
         settings.push(("idle_replication_slot_timeout", "0"));
     }
-    if major >= 19 {
+    if PgVersion(major).has(Feature::SenderShutdownTimeout) {
         // The standbys have to receive the shutdown checkpoint, however long that takes.
         settings.push(("wal_sender_shutdown_timeout", "-1"));
     }

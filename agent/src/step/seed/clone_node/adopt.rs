@@ -50,7 +50,7 @@ pub(super) async fn check(
         )));
     }
     if ctl::manager(node).state().await? == ServerState::Stopped {
-        let is_standby = data_dir.join("standby.signal").exists();
+        let is_standby = standby::is_configured(data_dir);
         if is_standby && matches!(control.state.as_str(), "shut down in recovery" | "in archive recovery") {
             cx.report.log("pgleap", format!("adopted the stopped standby in \"{}\"", node.data_dir));
             return Ok(());

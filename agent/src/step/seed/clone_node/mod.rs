@@ -1,6 +1,7 @@
-//! Makes a new node by `pg_basebackup` from its upstream, or adopts an existing standby of that upstream.
+//! Makes a new node by `pg_basebackup` from its upstream or by a copy on this host, or adopts an existing standby of that upstream.
 
 mod adopt;
+mod local;
 pub(in crate::step) mod preflight;
 mod progress;
 pub(in crate::step) mod record;
@@ -8,6 +9,7 @@ pub(in crate::step) mod record;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CloneNode, ClonedOutput, Output, output};
 
@@ -39,6 +41,11 @@ impl CloneNodeStep {
 
     fn data_dir(&self) -> Result<&Path> {
         Ok(Path::new(&self.node()?.data_dir))
+    }
+
+    /// The node to copy on this host, if the agent may read its files.
+    fn neighbor(&self, cx: &Context) -> Option<&Node> {
+        self.0.neighbor.as_ref().filter(|node| cx.config.allows(Path::new(&node.data_dir)))
     }
 
     fn is_needed(&self) -> bool {
@@ -98,7 +105,8 @@ impl CloneNodeStep {
         let moved = origin.tablespaces.iter().filter(|space| space.from != space.to);
         Ok(program(node, "pg_basebackup")
             .args(["-D", &node.data_dir, "-d", &conninfo(upstream, None, &node.name)])
-            .args(["--checkpoint=fast", "--wal-method=stream", "--no-password", "--no-manifest"])
+            .args(["--checkpoint=fast", "--wal-method=stream", "--no-password"])
+            .args(PgVersion(node.major).has(Feature::BackupManifests).then_some("--no-manifest"))
             .args(["--progress", "--verbose", "--slot", &self.0.slot])
             .args(moved.map(|space| progress::mapping(&space.from, &space.to))))
     }
@@ -114,6 +122,13 @@ impl CloneNodeStep {
     }
 
     async fn copy(&self, cx: &Context, record: &Record, origin: &Origin) -> Result<()> {
+        if let Some(neighbor) = self.neighbor(cx) {
+            record.clear(false).await?;
+            standby::catch_up_with(cx, neighbor, self.upstream()?).await?;
+            config_copy::put_if_outside(neighbor, &self.0.slot).await?;
+            let copied = local::copy(cx, neighbor, self.node()?, origin).await;
+            return copied.and(config_copy::remove(neighbor, Some(&self.0.slot)));
+        }
         if self.is_copied(cx).await? {
             return Ok(());
         }
@@ -191,10 +206,16 @@ impl CloneNodeStep {
         if wanted {
             config_file::write(cx, node, data_dir)?;
         }
+        // The upstream's file may name a recovery target, a trigger file or a delay.
+        if let Some(file) = crate::pg::recovery_conf::path(node) {
+            crate::host::durable::write(&file, b"")
+                .with_context(|| format!("could not write file \"{}\"", file.display()))?;
+        }
         standby::write_identity(node)?;
         standby::write_upstream(node, self.upstream()?, &self.0.slot)?;
-        if !self.0.upstream_data_dir.is_empty() {
-            for line in paths::correct(node, Path::new(&self.0.upstream_data_dir)).await? {
+        let source = self.neighbor(cx).map_or(&self.0.upstream_data_dir, |neighbor| &neighbor.data_dir);
+        if !source.is_empty() {
+            for line in paths::correct(node, Path::new(source)).await? {
                 cx.report.log("pgleap", line);
             }
         }

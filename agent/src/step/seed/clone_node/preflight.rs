@@ -14,6 +14,8 @@ use crate::pg::upstream::{self, Identity};
 /// A tablespace of the upstream, and the directory of its clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::step) struct Tablespace {
+    /// `None` if the upstream could not be queried.
+    pub(in crate::step) oid: Option<u64>,
     pub(in crate::step) from: String,
     pub(in crate::step) to: String,
     /// Size in bytes; 0 if the user lacks the privilege to read it.
@@ -82,6 +84,7 @@ pub(in crate::step) async fn inspect_upstream(
             // "In place" tablespaces (with a relative path) are within the data directory.
             .filter(|(_, location)| location.starts_with('/'))
             .map(|(oid, from)| Tablespace {
+                oid: Some(oid),
                 to: mapped(node, &from),
                 bytes: sizes.1.get(&oid).copied().unwrap_or(0),
                 from,
@@ -89,7 +92,9 @@ pub(in crate::step) async fn inspect_upstream(
             .collect(),
         None => {
             let declared = node.tablespaces.iter();
-            declared.map(|map| Tablespace { from: map.from.clone(), to: map.to.clone(), bytes: 0 }).collect()
+            declared
+                .map(|map| Tablespace { oid: None, from: map.from.clone(), to: map.to.clone(), bytes: 0 })
+                .collect()
         }
     };
     let elsewhere: u64 = sizes.1.values().sum();
@@ -203,7 +208,7 @@ mod tests {
         let mut origin = Origin { identity, tablespaces: Vec::new(), bytes: 1 };
         check_disk_space(&node, &origin).unwrap();
         let to = root.path().join("t").display().to_string();
-        origin.tablespaces.push(Tablespace { from: "/t".into(), to, bytes: u64::MAX / 2 });
+        origin.tablespaces.push(Tablespace { oid: None, from: "/t".into(), to, bytes: u64::MAX / 2 });
         let error = check_disk_space(&node, &origin).unwrap_err();
         assert!(error.is(Code::CloneDiskFull) && error.detail.contains(" MB"), "{error}");
     }

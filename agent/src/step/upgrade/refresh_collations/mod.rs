@@ -16,6 +16,7 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CollationsOutput, Output, RefreshCollations, output};
@@ -257,7 +258,7 @@ impl RefreshCollationsStep {
     /// a version since 15.
     async fn unrecorded_databases(&self) -> Result<Vec<String>> {
         let node = self.node()?;
-        if node.major < 15 {
+        if !PgVersion(node.major).has(Feature::DatabaseCollations) {
             return Ok(Vec::new());
         }
         let sql = "SELECT datname::text FROM pg_database \

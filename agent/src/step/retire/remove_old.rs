@@ -1,0 +1,69 @@
+//! Removes the data of the old node and of the seed, if the new node beside them runs.
+
+use std::path::Path;
+
+use async_trait::async_trait;
+use pgleap_proto::step::{Output, RemoveOld};
+
+use crate::context::Context;
+use crate::error::{Result, StepError, required};
+use crate::pg::ctl::{self, ServerState};
+use crate::pg::data_dir;
+use crate::step::{Probe, Step, verify_by_probe};
+use crate::upgrade::config_file;
+
+/// See [`RemoveOld`].
+pub struct RemoveOldStep(pub RemoveOld);
+
+#[async_trait]
+impl Step for RemoveOldStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let node = required(&self.0.node, "node")?;
+        let mut probe = Probe::Done(Output::default());
+        for old in &self.0.old {
+            if data_dir::is_empty(old)? {
+                continue;
+            }
+            data_dir::outside(&cx.config, old)?;
+            let refusal = |reason: &str| {
+                Err(StepError::unspecified(format!("cannot remove \"{}\" because {reason}", old.data_dir))
+                    .with_hint("Correct that or empty the directory yourself, then retry."))
+            };
+            if ctl::state(node).await? == ServerState::Stopped {
+                return refusal("the new node on this host is not running");
+            }
+            if !data_dir::is_being_removed(old)
+                && system_identifier(Path::new(&old.data_dir)) != Some(self.0.system_identifier)
+            {
+                return refusal("it does not belong to the old cluster");
+            }
+            probe = Probe::Ready;
+        }
+        Ok(probe)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        for old in &self.0.old {
+            config_file::disable_start(cx, old)?;
+            data_dir::remove(&cx.config, old).await?;
+            cx.report.log("pgleap", format!("removed \"{}\"", old.data_dir));
+        }
+        Ok(())
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, _: &Context) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The first field of the control file, which `pg_upgrade --link` has renamed in a seed.
+fn system_identifier(data_dir: &Path) -> Option<u64> {
+    let control = ["global/pg_control", "global/pg_control.old"]
+        .iter()
+        .find_map(|file| std::fs::read(data_dir.join(file)).ok())?;
+    control.first_chunk().copied().map(u64::from_ne_bytes)
+}

@@ -1,0 +1,97 @@
+//! Restarts a new node on the port of the old node beside it.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_proto::node::Node;
+use pgleap_proto::step::{Output, TakePort};
+
+use crate::context::Context;
+use crate::error::{Result, StepError, WithContext, required};
+use crate::patroni::Daemon;
+use crate::pg::ctl::{self, StopMode};
+use crate::pg::{auto_conf, settings, sql, standby};
+use crate::step::{Probe, Step, verify_by_probe};
+use crate::upgrade::config_file;
+use crate::wait::Wait;
+
+/// See [`TakePort`].
+pub struct TakePortStep(pub TakePort);
+
+/// How long the restarted server may take to accept connections and, as a standby, to stream.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+
+impl TakePortStep {
+    fn moved(&self) -> Result<Node> {
+        Ok(Node { port: required(&self.0.old, "old")?.port, ..required(&self.0.node, "node")?.clone() })
+    }
+
+    /// The port in the fourth line of the running server's `postmaster.pid`.
+    async fn has_port(&self) -> Result<bool> {
+        let node = self.moved()?;
+        let text = std::fs::read_to_string(format!("{}/postmaster.pid", node.data_dir)).unwrap_or_default();
+        Ok(text.lines().nth(3) == Some(&node.port.to_string())
+            && ctl::state(&node).await? != ctl::ServerState::Stopped)
+    }
+
+    async fn serves(&self) -> Result<bool> {
+        let session = sql::connect_any(&self.moved()?).await?;
+        Ok(self.has_port().await?
+            && (!sql::in_recovery(&session).await? || standby::receiver(&session).await?.is_streaming()))
+    }
+
+    async fn restart(&self, cx: &Context) -> Result<()> {
+        let (node, moved) = (required(&self.0.node, "node")?, self.moved()?);
+        let (data_dir, port) = (cx.confine(&node.data_dir)?, moved.port.to_string());
+        // A server that cannot bind its port would stay down.
+        std::net::TcpListener::bind(format!("0.0.0.0:{port}"))
+            .with_context(|| format!("port {port} is not free"))?;
+        config_file::disable_start(cx, required(&self.0.old, "old")?)?;
+        if let Some(patroni) = &node.patroni {
+            return Daemon::of(&cx.config, node, patroni)?.change_port(cx, moved.port).await;
+        }
+        ctl::manager(node).stop(StopMode::Fast).await?;
+        // In a connection string, the last value counts.
+        let upstream =
+            format!("{} port={}", settings::configured(node, "primary_conninfo").await?, self.0.primary_port);
+        let mut changes = vec![("port", Some(port.as_str()))];
+        changes.extend(
+            standby::is_configured(data_dir).then_some(("primary_conninfo", Some(upstream.as_str()))),
+        );
+        auto_conf::edit(data_dir, &changes)?;
+        ctl::manager(&moved).start(&[]).await
+    }
+}
+
+#[async_trait]
+impl Step for TakePortStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        cx.confine(&self.moved()?.data_dir)?;
+        Ok(if self.serves().await.unwrap_or(false) { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        if !self.has_port().await? {
+            self.restart(cx).await?;
+        }
+        let (node, wait) = (self.moved()?, Wait::of(START_TIMEOUT));
+        while !self.serves().await.unwrap_or(false) {
+            if !wait.again().await {
+                return Err(StepError::unspecified(format!(
+                    "node {} does not accept connections on port {}, or does not stream",
+                    node.name, node.port
+                ))
+                .with_hint("Check the server log, then retry."));
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, _: &Context) -> Result<()> {
+        Ok(())
+    }
+}

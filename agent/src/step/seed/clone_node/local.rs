@@ -1,0 +1,178 @@
+//! Copies a running node on the same host with PostgreSQL's low-level backup API. Where the file system has reflinks
+//! (XFS, btrfs), the files share their blocks, and the time hardly depends on their size.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::Path;
+
+use pgleap_common::pg_version::Feature;
+use pgleap_proto::node::Node;
+
+use super::preflight::{Origin, megabytes};
+use crate::context::Context;
+use crate::error::{Result, WithContext};
+use crate::host::durable;
+use crate::pg::data_dir::{entries, in_tablespace};
+use crate::pg::{marker, sql};
+
+/// Directories whose contents a base backup omits. The WAL is copied afterwards.
+const EMPTIED: [&str; 8] = [
+    "pg_dynshmem",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_wal",
+];
+/// The beginnings of names that it omits. The control file is copied last.
+const OMITTED: [&str; 9] = [
+    "backup_label",
+    "backup_manifest",
+    "current_logfiles",
+    "pg_control",
+    "pg_internal.init",
+    "pgsql_tmp",
+    "postmaster.",
+    "tablespace_map",
+    marker::FILE,
+];
+
+pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Origin) -> Result<()> {
+    let context = || format!("could not copy node {} to \"{}\"", neighbor.name, node.data_dir);
+    let (from, to) = (cx.confine(&neighbor.data_dir)?, Path::new(&node.data_dir));
+    // The slot and the backup end with the session.
+    let session = sql::connect_any(neighbor).await?;
+    let slot =
+        "SELECT pg_create_physical_replication_slot(('pgleap_clone_' || pg_backend_pid())::name, true, true)";
+    session.batch_execute(slot).await.with_context(context)?;
+    let (start, stop) = match session.version().has(Feature::BackupStart) {
+        true => ("pg_backup_start('pgleap', true)", "pg_backup_stop(false)"),
+        false => ("pg_start_backup('pgleap', true, false)", "pg_stop_backup(false, false)"),
+    };
+    let start = format!("SELECT {start}::text AS lsn, pg_size_bytes(current_setting('wal_segment_size'))");
+    let started = session.query_one(&start, &[]).await.with_context(context)?;
+    let total = origin.bytes + origin.tablespaces.iter().map(|space| space.bytes).sum::<u64>();
+    let mut copier = Copier { cx, total, done: 0, shared: 0 };
+    copier.data(neighbor, to, origin).await.with_context(context)?;
+    let stopped = session
+        .query_one(&format!("SELECT lsn::text, labelfile FROM {stop}"), &[])
+        .await
+        .with_context(context)?;
+    durable::write(&to.join("backup_label"), stopped.get::<_, &str>(1).as_bytes()).with_context(context)?;
+    let size = started.get::<_, i64>(1).unsigned_abs();
+    let [first, last] = [sql::lsn(&started, "lsn")?.0, sql::lsn(&stopped, "lsn")?.0 - 1]
+        .map(|lsn| format!("{:08X}{:08X}", lsn >> 32, (lsn & 0xFFFF_FFFF) / size));
+    copier.wal(&from.join("pg_wal"), &to.join("pg_wal"), &first, &last).await.with_context(context)?;
+    cx.report.log(
+        "pgleap",
+        format!(
+            "copied {} from node {} on this host, {} of it by reflink",
+            megabytes(copier.done),
+            neighbor.name,
+            megabytes(copier.shared)
+        ),
+    );
+    Ok(())
+}
+
+fn name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+struct Copier<'a> {
+    cx: &'a Context,
+    total: u64,
+    done: u64,
+    shared: u64,
+}
+
+impl Copier<'_> {
+    async fn data(&mut self, neighbor: &Node, to: &Path, origin: &Origin) -> io::Result<()> {
+        let from = Path::new(&neighbor.data_dir);
+        self.directory(from, to).await?;
+        fs::set_permissions(to, from.metadata()?.permissions())?;
+        for link in entries(&from.join("pg_tblspc"))?.iter().filter(|path| path.is_symlink()) {
+            let location = fs::read_link(link)?;
+            let space = origin.tablespaces.iter().find(|space| {
+                space.oid.map_or(Path::new(&space.from) == location, |oid| oid.to_string() == name(link))
+            });
+            let target = Path::new(
+                &space
+                    .ok_or_else(|| {
+                        io::Error::other(format!("tablespace \"{}\" is not mapped", location.display()))
+                    })?
+                    .to,
+            );
+            for directory in in_tablespace(neighbor, link)? {
+                self.directory(&directory, &target.join(name(&directory))).await?;
+            }
+            let own = to.join("pg_tblspc").join(name(link));
+            symlink(target, &own)?;
+            durable::sync_parent(&own)?;
+        }
+        durable::write(&to.join("global/pg_control"), &fs::read(from.join("global/pg_control"))?)
+    }
+
+    /// Copies the history files and these segments, of any timeline.
+    async fn wal(&mut self, from: &Path, to: &Path, first: &str, last: &str) -> io::Result<()> {
+        for path in entries(from)? {
+            let name = name(&path);
+            if name.ends_with(".history")
+                || name.len() == 24 && name.get(8..).is_some_and(|segment| (first..=last).contains(&segment))
+            {
+                self.file(&path, &to.join(name)).await?;
+            }
+        }
+        File::open(to)?.sync_all()
+    }
+
+    async fn directory(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        durable::private_directory(to)?;
+        for path in entries(from)? {
+            let (name, target) = (name(&path), to.join(path.file_name().unwrap_or_default()));
+            if OMITTED.iter().any(|start| name.starts_with(start)) {
+                continue;
+            }
+            // The server removes files meanwhile, and recovery does the same.
+            let kind = match path.symlink_metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata?.file_type(),
+            };
+            if EMPTIED.contains(&name.as_str()) {
+                durable::private_directory(&target)?;
+            } else if kind.is_dir() {
+                Box::pin(self.directory(&path, &target)).await?;
+            } else if kind.is_file() {
+                self.file(&path, &target).await?;
+            }
+        }
+        File::open(to)?.sync_all()
+    }
+
+    async fn file(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut source = match File::open(from) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            source => source?,
+        };
+        // Opened here, so that nothing is created after the step has been cancelled.
+        let mut target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to)?;
+        let copy = tokio::task::spawn_blocking(move || {
+            let is_shared = rustix::fs::ioctl_ficlone(&target, &source).is_ok();
+            if !is_shared {
+                io::copy(&mut source, &mut target)?;
+            }
+            target.sync_all()?;
+            io::Result::Ok((target.metadata()?.len(), is_shared))
+        });
+        let (bytes, is_shared) = copy.await??;
+        self.done += bytes;
+        self.shared += if is_shared { bytes } else { 0 };
+        if bytes >= 1 << 20 {
+            self.cx.report.progress(self.done, self.total.max(self.done), "bytes", "copying");
+        }
+        Ok(())
+    }
+}

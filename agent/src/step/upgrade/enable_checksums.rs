@@ -1,0 +1,38 @@
+//! Enables data checksums on a new node. Every node does so itself, while all of them are stopped at the same
+//! checkpoint. `pg_checksums` writes the control file last, so an interrupted run is simply repeated.
+
+use async_trait::async_trait;
+use pgleap_proto::step::{EnableChecksums, Output};
+
+use crate::context::Context;
+use crate::error::{Result, required};
+use crate::pg::{control, program};
+use crate::step::{Probe, Step, verify_by_probe};
+
+/// See [`EnableChecksums`].
+pub struct EnableChecksumsStep(pub EnableChecksums);
+
+#[async_trait]
+impl Step for EnableChecksumsStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let node = required(&self.0.node, "node")?;
+        let data_dir = cx.confine(&node.data_dir)?;
+        let is_done = self.0.is_replaced || control::read(node, data_dir).await?.data_checksum_version > 0;
+        Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready })
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let node = required(&self.0.node, "node")?;
+        cx.jobs
+            .run("pg_checksums", &program(node, "pg_checksums").args(["--enable", "-D", &node.data_dir]))
+            .await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        cx.jobs.stop("pg_checksums").await
+    }
+}

@@ -1,0 +1,40 @@
+//! `pgleap convert`: turns a standby of the old cluster into one of the new cluster.
+
+use clap::Args;
+use pgleap_proto::fleet::ConvertRequest;
+
+use super::client::request_id;
+use super::output::Out;
+use super::{Connection, Outcome};
+
+#[derive(Debug, Args)]
+pub struct Convert {
+    /// Cluster or operation
+    name: String,
+    /// Old node to convert [default: the next standby]
+    node: Option<String>,
+    /// Do not ask for confirmation; required without a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Convert {
+    pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        if !self.yes {
+            let effect = "The data of one old standby is deleted, and Patroni clones a new standby in its place. Rollback remains possible, to an old cluster with one standby less.";
+            out.confirm(&format!("convert a member of \"{}\"", self.name), effect, false)?;
+        }
+        let request = ConvertRequest {
+            name: self.name.clone(),
+            node: self.node.unwrap_or_default(),
+            request_id: request_id(),
+        };
+        let reply = connection.open().await?.convert(request).await?.into_inner();
+        if out.json {
+            return Ok(out.value(&reply)?);
+        }
+        out.line(&reply.operation)?;
+        out.notice(&format!("converting; next: pgleap watch {}", self.name));
+        Ok(())
+    }
+}

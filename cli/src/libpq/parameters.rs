@@ -1,0 +1,205 @@
+//! Connection parameters by libpq's rules: the connection string, then the service, then the environment.
+//! Errors never quote the connection string, which may contain a password.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use percent_encoding::percent_decode_str;
+
+use crate::context::home;
+
+/// The parameters that take effect. Each has the variable `PG` and its name without underscores, except as in [`variable`].
+const USED: &str = "host hostaddr port dbname user password passfile service connect_timeout options application_name channel_binding \
+    sslmode sslrootcert sslcert sslkey sslcrl sslnegotiation ssl_min_protocol_version gssencmode";
+/// These would restrict the connection, so ignoring them is not safe.
+const UNSUPPORTED: &str = "require_auth requirepeer requiressl sslcrldir sslpassword";
+const IGNORED: &str = "client_encoding fallback_application_name keepalives keepalives_count keepalives_idle keepalives_interval \
+    krbsrvname load_balance_hosts sslcompression sslsni ssl_max_protocol_version target_session_attrs tcp_user_timeout";
+
+fn variable(name: &str) -> String {
+    match name {
+        "dbname" => "PGDATABASE".to_owned(),
+        "application_name" => "PGAPPNAME".to_owned(),
+        "connect_timeout" => "PGCONNECT_TIMEOUT".to_owned(),
+        _ => format!("PG{}", name.replace('_', "").to_uppercase()),
+    }
+}
+
+type Values = BTreeMap<String, String>;
+
+pub(super) struct Parameters(Values);
+
+impl Parameters {
+    pub fn resolve(text: &str) -> Result<Parameters, String> {
+        let mut values = parse(text).ok_or("the connection string is malformed")?;
+        if let Some(name) = values.get("service").cloned().or_else(|| std::env::var("PGSERVICE").ok()) {
+            values = service(&name)?.into_iter().chain(values).collect();
+        }
+        for name in USED.split_whitespace().chain(UNSUPPORTED.split_whitespace()) {
+            if let Ok(value) = std::env::var(variable(name)) {
+                values.entry(name.to_owned()).or_insert(value);
+            }
+        }
+        values.retain(|_, value| !value.is_empty());
+        match values.keys().find(|name| {
+            !USED.split_whitespace().chain(IGNORED.split_whitespace()).any(|known| known == *name)
+        }) {
+            Some(name) => Err(format!("connection parameter \"{name}\" is not supported")),
+            None if values.get("gssencmode").is_some_and(|mode| mode == "require") => {
+                Err("GSSAPI is not supported".to_owned())
+            }
+            None => Ok(Parameters(values)),
+        }
+    }
+
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The path in a parameter, or its default in the home directory.
+    pub fn path(&self, name: &str, default: &str) -> PathBuf {
+        self.get(name).map_or_else(|| home().join(default), PathBuf::from)
+    }
+
+    /// The password for a host, port, database and user. A password file that others can access is ignored.
+    pub fn password(&self, login: [&str; 4]) -> Option<String> {
+        self.get("password").map(str::to_owned).or_else(|| {
+            let file = self.path("passfile", ".pgpass");
+            file.metadata().ok().filter(|metadata| metadata.permissions().mode() & 0o077 == 0)?;
+            String::from_utf8_lossy(&std::fs::read(file).ok()?)
+                .lines()
+                .find_map(|line| password_in(line, login))
+        })
+    }
+}
+
+fn password_in(mut line: &str, login: [&str; 4]) -> Option<String> {
+    for wanted in login {
+        line = line.strip_prefix("*:").or_else(|| {
+            let (field, rest) = unescaped(line, |c| c == ':');
+            rest.filter(|_| field == wanted)
+        })?;
+    }
+    Some(unescaped(line, |c| c == ':').0)
+}
+
+/// The text up to a terminator without a backslash, and what follows the terminator if there is one.
+fn unescaped(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>) {
+    let (mut value, mut rest) = (String::new(), text.chars());
+    while let Some(c) = rest.next() {
+        match c {
+            '\\' => value.extend(rest.next()),
+            c if is_end(c) => return (value, Some(rest.as_str())),
+            c => value.push(c),
+        }
+    }
+    (value, None)
+}
+
+fn parse(mut text: &str) -> Option<Values> {
+    if let Some(uri) = text.strip_prefix("postgresql://").or(text.strip_prefix("postgres://")) {
+        return parse_uri(uri);
+    }
+    let mut values = Values::new();
+    while !text.trim().is_empty() {
+        let (name, rest) =
+            text.split_once('=').filter(|(name, _)| !name.trim().contains(char::is_whitespace))?;
+        let (value, rest) = match rest.trim_start().strip_prefix('\'') {
+            Some(quoted) => Some(unescaped(quoted, |c| c == '\'')).filter(|(_, rest)| rest.is_some())?,
+            None => unescaped(rest.trim_start(), char::is_whitespace),
+        };
+        values.insert(name.trim().to_owned(), value);
+        text = rest.unwrap_or_default();
+    }
+    Some(values)
+}
+
+fn parse_uri(uri: &str) -> Option<Values> {
+    fn split(text: &str, at: char) -> (&str, &str) {
+        text.split_once(at).unwrap_or((text, ""))
+    }
+    let (login, rest) = uri.split_once('@').filter(|(login, _)| !login.contains('/')).unwrap_or(("", uri));
+    let ((user, password), (rest, query)) = (split(login, ':'), split(rest, '?'));
+    let (places, database) = split(rest, '/');
+    let (hosts, ports): (Vec<&str>, Vec<&str>) = places
+        .split(',')
+        .map(|place| match place.strip_prefix('[') {
+            Some(address) => (split(address, ']').0, split(address, ']').1.trim_start_matches(':')),
+            None => split(place, ':'),
+        })
+        .unzip();
+    let (hosts, ports) = (hosts.join(","), ports.join(","));
+    let parts =
+        [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
+    let parts = parts.into_iter().filter(|(_, value)| !value.is_empty()).map(Some);
+    let decoded = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
+    parts
+        .chain(query.split_terminator('&').map(|pair| pair.split_once('=')))
+        .map(|pair| match pair? {
+            ("ssl", "true") => Some(("sslmode".to_owned(), "require".to_owned())),
+            (name, value) => decoded(name).zip(decoded(value)),
+        })
+        .collect()
+}
+
+/// The user's file comes first. The system's directory depends on how libpq was built.
+fn service(name: &str) -> Result<Values, String> {
+    let own =
+        std::env::var_os("PGSERVICEFILE").map_or_else(|| home().join(".pg_service.conf"), PathBuf::from);
+    let system = std::env::var("PGSYSCONFDIR").map_or_else(
+        |_| ["/etc/postgresql-common", "/etc/sysconfig/pgsql", "/etc"].map(str::to_owned).into(),
+        |directory| vec![directory],
+    );
+    for file in [own]
+        .into_iter()
+        .chain(system.iter().map(|directory| PathBuf::from(directory).join("pg_service.conf")))
+    {
+        let text = String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).into_owned();
+        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        if lines.any(|line| line.starts_with(&format!("[{name}]"))) {
+            let pairs = lines
+                .take_while(|line| !line.starts_with('['))
+                .map(|line| line.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())));
+            // The first value of a parameter counts.
+            let pairs: Option<Vec<_>> = pairs.collect();
+            return pairs
+                .map(|pairs| pairs.into_iter().rev().collect())
+                .ok_or_else(|| format!("syntax error in service file \"{}\"", file.display()));
+        }
+    }
+    Err(format!("definition of service \"{name}\" not found"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_forms_give_the_same_parameters() {
+        for (uri, keywords) in [
+            ("postgresql://", " "),
+            (
+                "postgres://a%40b:p?w+%27@[::1]:6,h/d%20b?ssl=true",
+                r"user=a@b password = 'p?w+\'' host=::1,h port=6, dbname=d\ b sslmode=require",
+            ),
+            ("postgresql:///d?host=/run&user=a@b", "dbname='d'host=/run user=a@b"),
+        ] {
+            assert_eq!(parse(uri).unwrap(), parse(keywords).unwrap());
+        }
+        for malformed in
+            ["host='a", "host=a b", "password=a b port=1", "postgresql://h?sslmode", "postgresql://%ff"]
+        {
+            assert_eq!(parse(malformed), None, "{malformed}");
+        }
+    }
+
+    #[test]
+    fn password_files_have_wildcards_and_escapes() {
+        let login = ["::1", "5432", "d", "u"];
+        assert_eq!(password_in(r"\:\:1:*:d:u:a\:b\\", login).as_deref(), Some(r"a:b\"));
+        for other in ["*:*:*:us:x", r"\*:*:*:u:x", "#*:*:*:*:x", "*:*:*:u"] {
+            assert_eq!(password_in(other, login), None, "{other}");
+        }
+    }
+}

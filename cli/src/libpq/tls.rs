@@ -1,0 +1,158 @@
+//! TLS by libpq's `sslmode` and certificate files.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_postgres::config::SslMode;
+use x509_parser::certificate::X509Certificate;
+
+use super::parameters::Parameters;
+
+/// The modes to try in turn, and the configuration for those with TLS.
+pub(super) fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientConfig), Box<dyn Error>> {
+    let is_system = parameters.get("sslrootcert") == Some("system");
+    let mode = parameters.get("sslmode").unwrap_or(if is_system { "verify-full" } else { "prefer" });
+    let modes: &[SslMode] = match mode {
+        _ if is_system && mode != "verify-full" => {
+            return Err("sslrootcert=system requires sslmode=verify-full".into());
+        }
+        "disable" => &[SslMode::Disable],
+        "allow" => &[SslMode::Disable, SslMode::Require],
+        "prefer" => &[SslMode::Prefer, SslMode::Disable],
+        "require" | "verify-ca" | "verify-full" => &[SslMode::Require],
+        _ => return Err(format!("invalid sslmode \"{mode}\"").into()),
+    };
+    let system =
+        pgleap_common::http::SYSTEM_CAS.iter().map(PathBuf::from).find(|path| is_system && path.exists());
+    let root = system.unwrap_or_else(|| parameters.path("sslrootcert", ".postgresql/root.crt"));
+    let provider = Arc::new(crypto::ring::default_provider());
+    let mut verifier = Verifier {
+        roots: Vec::new(),
+        chain: None,
+        checks_name: mode == "verify-full",
+        algorithms: provider.signature_verification_algorithms,
+    };
+    if mode.starts_with("verify") || mode != "disable" && root.exists() {
+        verifier.roots = read(&root)?;
+        let (mut store, revoked) =
+            (RootCertStore::empty(), parameters.path("sslcrl", ".postgresql/root.crl"));
+        store.add_parsable_certificates(verifier.roots.clone());
+        let revoked = if revoked.exists() { read(&revoked)? } else { Vec::new() };
+        verifier.chain = Some(
+            WebPkiServerVerifier::builder_with_provider(store.into(), provider.clone())
+                .with_crls(revoked)
+                .build()?,
+        );
+    }
+    let only_newest = [&rustls::version::TLS13];
+    let versions =
+        if parameters.get("ssl_min_protocol_version").is_some_and(|version| version.ends_with("1.3")) {
+            &only_newest[..]
+        } else {
+            rustls::DEFAULT_VERSIONS
+        };
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(versions)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let certificate = parameters.path("sslcert", ".postgresql/postgresql.crt");
+    let mut config = if mode != "disable" && certificate.exists() {
+        let key = read::<PrivateKeyDer<'_>>(&parameters.path("sslkey", ".postgresql/postgresql.key"))?
+            .pop()
+            .ok_or("sslkey has no unencrypted private key")?;
+        builder.with_client_auth_cert(read(&certificate)?, key)?
+    } else {
+        builder.with_no_client_auth()
+    };
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
+    Ok((modes, config))
+}
+
+fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
+    T::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| format!("could not read file \"{}\": {error}", path.display()))
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    x509_parser::parse_x509_certificate(certificate)
+        .map(|(_, parsed)| parsed)
+        .map_err(|_| CertificateError::BadEncoding)
+}
+
+#[derive(Debug)]
+struct Verifier {
+    roots: Vec<CertificateDer<'static>>,
+    /// `None`: any certificate is accepted.
+    chain: Option<Arc<WebPkiServerVerifier>>,
+    checks_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
+        let parsed = parse(own)?;
+        let is_own_root =
+            self.roots.contains(own) && parsed.subject() == parsed.issuer() && parsed.validity().is_valid();
+        let verified = if is_own_root {
+            verify_server_name(&own.try_into()?, name)
+        } else {
+            chain.verify_server_cert(own, others, name, ocsp, now).map(drop)
+        };
+        let has_common_name = matches!(parsed.subject_alternative_name(), Ok(None))
+            && parsed.subject().iter_common_name().take(1).any(|common| {
+                common.as_str().is_ok_and(|common| common.eq_ignore_ascii_case(&name.to_str()))
+            });
+        match verified {
+            // The name is checked last.
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) if !self.checks_name || has_common_name => {}
+            other => other?,
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls12_signature(message, own, signed, &self.algorithms)
+    }
+
+    /// By the key alone, because rustls cannot read the version 1 certificates that many servers have.
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls13_signature_with_raw_key(
+            message,
+            &parse(own)?.public_key().raw.into(),
+            signed,
+            &self.algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,133 @@
+//! What each major version of PostgreSQL can do.
+
+mod dialect;
+
+/// A major version, such as 15.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PgVersion(pub u32);
+
+impl PgVersion {
+    /// The oldest version of an old cluster.
+    pub const OLDEST_SOURCE: PgVersion = PgVersion(11);
+    /// The oldest version of a new cluster.
+    pub const OLDEST_TARGET: PgVersion = PgVersion(13);
+
+    /// Reads the start of a text such as `18.6 (Debian)` or `19rc1`.
+    pub fn parse(server_version: &str) -> Option<PgVersion> {
+        server_version.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok().map(PgVersion)
+    }
+
+    /// Whether this version has the feature.
+    pub fn has(self, feature: Feature) -> bool {
+        self.0 >= feature.since()
+    }
+
+    /// Why a cluster of this version cannot be upgraded, if it cannot.
+    pub fn unsupported_source(self) -> Option<&'static str> {
+        match self.0 {
+            ..10 => Some("versions before PostgreSQL 10 have no logical replication"),
+            10 => Some("PostgreSQL 10 does not replicate TRUNCATE, so the clusters could differ silently"),
+            _ => None,
+        }
+    }
+}
+
+macro_rules! features {
+    ($($since:literal: { $($name:ident: $what:literal,)* })*) => {
+        /// A behavior that all versions have from a certain one on.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Feature {
+            $($(#[doc = $what] $name,)*)*
+        }
+
+        impl Feature {
+            /// The first major version that has it.
+            pub const fn since(self) -> u32 {
+                match self {
+                    $($(Feature::$name)|* => $since,)*
+                }
+            }
+        }
+    };
+}
+
+features! {
+    12: {
+        GeneratedColumns: "Generated columns.",
+        InlinedCtes: "`WITH` queries are inlined unless they are `MATERIALIZED`.",
+        NondeterministicCollations: "Nondeterministic collations.",
+        OidColumns: "`oid` is an ordinary column, `pg_nextoid` exists, and no table is `WITH OIDS`.",
+        PartitionFunctions: "`pg_partition_ancestors`.",
+        PlanCacheMode: "`plan_cache_mode`.",
+        RecoverySettings: "Recovery is configured with ordinary settings and `standby.signal`, instead of `recovery.conf`.",
+        RoleSenderTimeout: "`wal_sender_timeout` can be set for a role.",
+        ShortestFloats: "Floating-point numbers are printed in their shortest exact form.",
+        SlotCopies: "Replication slots can be copied.",
+        TableAccessMethods: "`CREATE TABLE … USING`.",
+    }
+    13: {
+        BackupManifests: "`pg_basebackup` writes a manifest.",
+        ForcedDrop: "`DROP DATABASE … WITH (FORCE)`.",
+        LeaderPid: "`pg_stat_activity.leader_pid`.",
+        NullableSlotName: "`UPDATE` can set `pg_subscription.subslotname` to NULL.",
+        PublishViaRoot: "`publish_via_partition_root`.",
+        RandomUuid: "`gen_random_uuid` without an extension.",
+        Regcollation: "The type `regcollation`.",
+        TriggerParents: "`pg_trigger.tgparentid`. Before, a partition's copy of a trigger is internal.",
+        WalKeepSize: "`wal_keep_size`, `max_slot_wal_keep_size` and `wal_status`.",
+    }
+    14: {
+        ConnectionCheck: "`client_connection_check_interval`.",
+        DatabaseOwnerRole: "The role `pg_database_owner`.",
+        HbaContinuations: "A backslash continues a line of `pg_hba.conf`.",
+        IdleSessionTimeout: "`idle_session_timeout`.",
+        LongOptions: "`pg_ctl` does not truncate its command at 1024 bytes.",
+        NamedPasswordEncryption: "`password_encryption` no longer accepts a Boolean.",
+        QuietInitdb: "`initdb --no-instructions`.",
+        ReadAllData: "The role `pg_read_all_data`.",
+        SlotStatistics: "`pg_stat_replication_slots`.",
+        Streaming: "Logical replication of transactions in progress.",
+        TargetPrimary: "libpq's `target_session_attrs=primary`.",
+    }
+    15: {
+        ArchiveLibrary: "`archive_library`.",
+        BackupStart: "`pg_backup_start` replaces `pg_start_backup`.",
+        DatabaseCollations: "A database has a locale provider and a collation version.",
+        RestrictedPublicSchema: "Only the database owner can create objects in the schema `public`.",
+        SubscriptionStatistics: "`pg_stat_subscription_stats`.",
+    }
+    16: {
+        ApplyAsOwner: "Changes are applied as the table's owner.",
+        GrantOptions: "A membership has the options `INHERIT` and `SET`.",
+        HbaPatterns: "Regular expressions in `pg_hba.conf`.",
+        IcuRules: "Custom ICU rules.",
+        LogStandbySnapshot: "`pg_log_standby_snapshot`.",
+        NoTriggerFile: "No trigger file promotes a standby.",
+        OriginFilter: "A subscription's option `origin`.",
+        PerSubscriptionRetry: "The launcher delays the restart of each worker separately.",
+        ScramIterations: "`scram_iterations`, which is reported to clients.",
+    }
+    17: {
+        BatchedRestore: "`pg_restore --transaction-size`.",
+        BuiltinLocale: "The locale provider `builtin`, and `pg_database.datlocale`.",
+        FailoverSlots: "Standbys can synchronize logical slots.",
+        TransactionTimeout: "`transaction_timeout`.",
+    }
+    18: {
+        AnalyzeOnly: "`ANALYZE ONLY`.",
+        ChecksumsByDefault: "`initdb` enables data checksums by default.",
+        DumpedStatistics: "Dumps and upgrades keep planner statistics.",
+        IdleSlotTimeout: "`idle_replication_slot_timeout`.",
+        OriginLimit: "`max_active_replication_origins`.",
+        ProviderTextSearch: "Full-text search uses the database's locale provider.",
+        SequenceData: "`pg_get_sequence_data`.",
+        StrictGeneratedIdentity: "A replica identity must not contain unpublished generated columns.",
+    }
+    19: {
+        DynamicWalLevel: "`wal_level = replica` allows logical decoding.",
+        NoMuleEncoding: "The encoding `MULE_INTERNAL` is removed.",
+        SenderShutdownTimeout: "`wal_sender_shutdown_timeout`.",
+        SequenceReplication: "Subscriptions can synchronize sequences.",
+        SmallerLockTable: "The same `max_locks_per_transaction` holds half as many locks.",
+    }
+}

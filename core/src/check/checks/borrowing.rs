@@ -1,0 +1,70 @@
+//! Members can leave the old cluster, and the operator accepts the reduced redundancy.
+
+use pgleap_common::units::count;
+
+use super::{Check, Problem, Verdict, View, setting};
+use crate::check::NewView;
+use crate::plan::stages;
+
+pub(super) const CHECK: Check = Check {
+    name: "borrowing",
+    verifies: "The members to borrow are standbys, their agents control their Patroni, and commits keep the standbys that they require.",
+    why: "A borrowed member leaves the old cluster, and the new cluster gets its other standbys only after the switchover.",
+    hint: "Review the stages with \"pgleap plan\", and take a backup first. To avoid a stage without a standby, borrow two of four members.",
+    run,
+};
+
+fn run(view: &View<'_>) -> Verdict {
+    let (cluster, leader) = (view.cluster, view.leader()?);
+    let stages = stages(cluster);
+    let Some(weakest) = stages.iter().min_by_key(|stage| stage.standbys) else { return Some(Vec::new()) };
+    let mut problems = Vec::from_iter(view.new.iter().chain(&view.later).filter_map(|node| {
+        let (message, hint) = obstacle(view, node)?;
+        Some(Problem::error(format!("node {} on {}", node.spec.name, node.spec.host), message, hint))
+    }));
+    let (subject, patroni) = (format!("cluster {}", cluster.name), leader.facts?.patroni.as_ref()?);
+    let is_managed = !matches!(patroni.synchronous_mode.as_str(), "" | "false" | "\"off\"");
+    let stage = format!(
+        "{}, the primary that accepts writes has {}",
+        weakest.name,
+        count(weakest.standbys, "standby", "standbys")
+    );
+    if !is_managed && !setting(leader.server()?, "synchronous_standby_names").is_empty() {
+        problems.push(Problem::error(&subject, "Patroni does not manage synchronous_standby_names, so commits could wait for a member that has left", "Use Patroni's synchronous_mode instead, or upgrade side by side."));
+    } else if patroni.required_standbys > weakest.standbys {
+        problems.push(Problem::error(&subject, format!("synchronous_mode_strict cannot be kept: {stage}"), "Add members and borrow more of them, upgrade side by side, or turn strict mode off for the upgrade."));
+    }
+    let unprotected = match (weakest.standbys, is_managed) {
+        (1.., _) => "",
+        (0, false) => ", so it cannot fail over",
+        (0, true) => ", so it cannot fail over and its commits are not synchronous",
+    };
+    problems.push(Problem::warning(&subject, format!("{stage}{unprotected}"), CHECK.hint));
+    Some(problems)
+}
+
+fn obstacle(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str)> {
+    let old = view.old.iter().find(|old| Some(old.spec) == view.cluster.neighbor(node.spec))?;
+    let (facts, name) = (old.facts?, &old.spec.name);
+    match facts.patroni.as_ref().filter(|patroni| patroni.error.is_empty())?.removal_refused.as_deref() {
+        None => {
+            return Some((
+                "the agent is of a release that cannot borrow members".to_owned(),
+                "Update the agent.",
+            ));
+        }
+        Some("") => {}
+        Some(reason) => return Some((reason.to_owned(), "Prepare the host as docs/hosts.md describes.")),
+    }
+    let seed = node.seed?.data_dir.as_ref()?;
+    if !old.server()?.in_recovery {
+        Some((format!("{name} is the primary"), "Borrow a standby, or run \"patronictl switchover\"."))
+    } else if seed.exists && !seed.empty || seed.device != facts.data_dir.as_ref()?.device {
+        Some((
+            format!("the data directory of {name} cannot be renamed to {}", seed.path),
+            "Specify an empty or nonexistent seed_dir on the same file system.",
+        ))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,80 @@
+//! What an operation cannot do because the old cluster runs version 11 or 12.
+
+use pgleap_common::pg_version::{Feature, PgVersion};
+
+use super::super::releases::shown;
+use super::{Check, Problem, Verdict, View, databases, few, number};
+
+pub(super) const CHECK: Check = Check {
+    name: "old-major",
+    verifies: "The old major version supports everything that an operation uses.",
+    why: "PostgreSQL 11 and 12 can be upgraded, but lack some features that make an operation faster or safer.",
+    hint: "Read each finding, and decide whether the limit is acceptable.",
+    run,
+};
+
+/// Each feature, the effect of its absence, and a hint.
+const LIMITS: [(Feature, &str, &str); 3] = [
+    (
+        Feature::SlotCopies,
+        "cannot copy replication slots: while it is the publisher, nothing is prefetched, only heartbeats detect skipped transactions, and a failover of the new cluster may require a comparison of all tables",
+        "Do not advance pgleap's slots or origins manually. Run \"pgleap validate\" shortly before the switchover.",
+    ),
+    (
+        Feature::ShortestFloats,
+        "rounds floating-point numbers for clients that do not set extra_float_digits, whereas the new version prints all digits",
+        "Values are replicated and compared exactly. To keep the old output, set extra_float_digits = 0 for the application's role.",
+    ),
+    (
+        Feature::WalKeepSize,
+        "has no max_slot_wal_keep_size, so only the agent limits the WAL that slots retain",
+        "Keep the agents on the old hosts running, and monitor the free disk space.",
+    ),
+];
+
+/// The minor releases that fix CVE-2020-25695, on which the sandbox for replayed DDL relies.
+const SANDBOX_FIXES: [u32; 3] = [110_010, 120_005, 130_001];
+
+fn run(view: &View<'_>) -> Verdict {
+    let (server, old) = (view.leader_server()?, PgVersion(view.cluster.old.version));
+    let subject = format!("cluster {}", view.cluster.name);
+    let limits = LIMITS.into_iter().filter(|(feature, ..)| !old.has(*feature));
+    let mut problems = Vec::from_iter(limits.map(|(feature, effect, hint)| {
+        let problem = if feature == Feature::SlotCopies { Problem::warning } else { Problem::note };
+        problem(&subject, format!("PostgreSQL {} {effect}", old.0), hint)
+    }));
+    if !old.has(Feature::RoleSenderTimeout)
+        && let Some(ms @ 1..) = number(server, "wal_sender_timeout")
+    {
+        problems.push(Problem::note(
+            &subject,
+            format!(
+                "DDL whose replay takes longer than wal_sender_timeout ({} s) is interrupted and repeated",
+                ms / 1000
+            ),
+            "Before a long migration, increase wal_sender_timeout on the old primary and reload.",
+        ));
+    }
+    if let Some(fixed) =
+        SANDBOX_FIXES.iter().find(|fixed| *fixed / 10_000 == old.0 && server.version_num < **fixed)
+    {
+        problems.push(Problem::warning(&subject, format!("in PostgreSQL {}, a role that can create objects can become a superuser, also through replicated DDL (CVE-2020-25695)", shown(server.version_num)), format!("Update to {} or later, unless all roles are trusted.", shown(*fixed))));
+    }
+    for db in databases(view)? {
+        for found in db.refusals.iter().filter(|found| found.question == "cube-columns") {
+            let message = format!(
+                "the versions print these columns differently, so their rows may be reported as differing: {}",
+                few(&found.items)
+            );
+            problems.push(
+                Problem::warning(
+                    format!("database \"{}\"", db.name),
+                    message,
+                    "Convert them to double precision[] for the upgrade.",
+                )
+                .listing(db, &found.items),
+            );
+        }
+    }
+    Some(problems)
+}

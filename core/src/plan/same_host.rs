@@ -1,0 +1,80 @@
+//! What a plan says about new nodes on the hosts of old nodes.
+
+use pgleap_common::units::count;
+use pgleap_proto::fleet::PlanStage;
+use pgleap_proto::node::Node;
+use pgleap_proto::step::action::Kind;
+
+use super::types::{Finish, Plan, PlannedStep};
+use crate::fleet::ClusterSpec;
+
+/// The redundancy and the rollback at each stage of an upgrade with borrowed members. Empty for other upgrades.
+pub fn stages(cluster: &ClusterSpec) -> Vec<PlanStage> {
+    if !cluster.borrows() {
+        return Vec::new();
+    }
+    let (new, later) = (cluster.new.nodes.len(), cluster.new.later.len());
+    let old = cluster.old.nodes.len() - new;
+    let stage = |name: &str, nodes: usize, rollback: &str| PlanStage {
+        name: name.to_owned(),
+        standbys: u32::try_from(nodes - 1).unwrap_or(u32::MAX),
+        rollback: rollback.to_owned(),
+    };
+    let reverse =
+        |nodes: usize| format!("reverse, to a primary with {}", count(nodes - 1, "standby", "standbys"));
+    let mut stages = vec![
+        stage("until the switchover", old, "cancel, which returns the borrowed members"),
+        stage("after the switchover", new, &reverse(old)),
+    ];
+    stages.extend(
+        (1..=later.min(old - 1))
+            .map(|done| stage(&format!("after conversion {done}"), new + done, &reverse(old - done))),
+    );
+    stages.push(stage("after finish", new + later, "none"));
+    stages
+}
+
+impl PlannedStep {
+    /// The old member and the new node, if the step converts one into the other.
+    pub fn conversion(&self) -> Option<(&Node, &Node)> {
+        let Some(Kind::ConvertMember(convert)) = &self.action.kind else { return None };
+        convert.member.as_ref().zip(convert.node.as_ref())
+    }
+
+    /// The name of the node that the step works on. Every action has it in the field `node`.
+    pub fn node_name(&self) -> Option<String> {
+        let kind = serde_json::to_value(&self.action.kind).ok()?;
+        Some(kind.as_object()?.values().next()?["node"]["name"].as_str()?.to_owned())
+    }
+}
+
+impl Plan {
+    /// Whether old members are borrowed.
+    pub fn borrows(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::BorrowMember(_))))
+    }
+
+    /// Whether it has steps that releases before storage format 10 do not know.
+    pub fn needs_format_10(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step.action.kind, Some(Kind::TakePort(_) | Kind::EnableChecksums(_))))
+    }
+
+    /// Whether every new node is on the host of an old node.
+    pub fn is_on_same_hosts(&self) -> bool {
+        let number = |finish| self.steps.iter().filter(|step| step.finish == finish).count();
+        number(Finish::TakePort) > 0
+            && number(Finish::TakePort) == number(Finish::StopNew) + number(Finish::Convert)
+    }
+
+    /// The port of the new primary after `finish --take-port`.
+    pub fn final_primary_port(&self) -> u32 {
+        let primary = self.traffic_topology().map(|topology| topology.new.what.name);
+        let port = self.steps.iter().find_map(|step| match &step.action.kind {
+            Some(Kind::TakePort(take)) if step.node_name() == primary => Some(take.old.as_ref()?.port),
+            _ => None,
+        });
+        port.unwrap_or_default()
+    }
+}

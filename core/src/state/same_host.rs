@@ -1,0 +1,164 @@
+//! Conversions of old members into new standbys, and what `finish` can do on shared hosts.
+//!
+//! A conversion takes as long as a base backup, so it runs while the operation is ready, and never delays a rollback.
+//! The old member leaves the plan's topology when it begins, and the new standby joins when it is done.
+
+use std::sync::Arc;
+
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, KeepTraffic};
+use pgleap_proto::{Code, Diagnostic};
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Status, StepRecord, StepState};
+use super::traffic::Side;
+use super::transition::{EntryContext, note};
+use crate::plan::{Finish, PlannedStep};
+
+/// What `finish` does on the hosts of the old cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeover {
+    /// The new nodes restart on the old ports.
+    pub take_port: bool,
+    /// The old data directories are removed.
+    pub remove_old: bool,
+}
+
+impl Takeover {
+    /// Whether nothing is requested.
+    pub fn is_none(&self) -> bool {
+        *self == Takeover::default()
+    }
+}
+
+fn monitor_id(node: &str) -> String {
+    format!("route.keep_traffic/{node}")
+}
+
+impl Operation {
+    /// Whether this conversion has been requested, and has neither ended nor failed.
+    pub fn is_converting(&self, step: &PlannedStep) -> bool {
+        step.finish == Finish::Convert
+            && self.steps.get(&step.id).is_some_and(|record| {
+                record.touched_at.is_some()
+                    && matches!(record.state, StepState::Pending | StepState::Started(_))
+            })
+    }
+
+    /// The conversions that `pgleap convert` can begin or repeat.
+    pub fn convertible(&self) -> impl Iterator<Item = &PlannedStep> {
+        self.plan.steps.iter().filter(|step| {
+            step.finish == Finish::Convert
+                && self.traffic.writer == Side::New
+                && !self.is_done(step)
+                && !self.is_abandoned(step)
+                && !self.is_on_primary(step)
+        })
+    }
+
+    fn is_on_primary(&self, step: &PlannedStep) -> bool {
+        self.plan.traffic_topology().is_some_and(|topology| match step.conversion() {
+            Some((old, _)) => old.name == topology.old.what.name,
+            None => step.node_name() == Some(topology.new.what.name),
+        })
+    }
+
+    /// The steps of the retire phase to run now. Servers stop together. Everything else happens on one host at a time:
+    /// the old primary is converted last, and the new primary changes its port first.
+    pub(super) fn next_to_retire(&self) -> Vec<&str> {
+        let rank = |step: &&PlannedStep| match step.finish {
+            Finish::Convert if self.is_converting(step) => (1, false),
+            Finish::Convert => (2, self.is_on_primary(step)),
+            Finish::TakePort => (3, !self.is_on_primary(step)),
+            Finish::RemoveOld => (4, false),
+            _ => (0, false),
+        };
+        let mut steps = Vec::from_iter(self.to_retire().filter_map(|id| self.plan.step(id)));
+        steps.sort_by_key(rank);
+        let stops = steps.iter().filter(|step| rank(step).0 == 0).count();
+        steps.iter().take(stops.max(1)).map(|step| step.id.as_str()).collect()
+    }
+}
+
+/// Begins the conversion of the old node of this name, or of the next one.
+pub(super) fn convert(
+    operation: &mut Operation,
+    entry: EntryContext<'_>,
+    name: &str,
+) -> Result<(), Diagnostic> {
+    let refusal = |message: &str| Diagnostic::new(Code::MemberNotConverted, message);
+    if operation.plan.steps.iter().any(|step| operation.is_converting(step)) {
+        return Err(refusal("another conversion is in progress").with_hint("Wait until it has ended."));
+    }
+    let found = operation
+        .convertible()
+        .filter_map(|step| Some((step.id.clone(), step.conversion()?.0.name.clone())))
+        .find(|(_, old)| name.is_empty() || name == old);
+    let (id, old) = found.ok_or_else(|| refusal("there is no such member to convert now").with_detail("A standby that a new node replaces can be converted while the new cluster accepts writes. The old primary is converted by \"pgleap finish\"."))?;
+    // The conversion undoes this step.
+    Arc::make_mut(&mut operation.plan).steps.retain(|step| step.id != monitor_id(&old));
+    operation.steps.remove(&monitor_id(&old));
+    request(operation, entry, &id);
+    note(operation, entry, &id, "converting", &format!("node \"{old}\" leaves the old cluster"));
+    Ok(())
+}
+
+fn request(operation: &mut Operation, entry: EntryContext<'_>, id: &str) {
+    let record: &mut StepRecord = operation.steps.entry(id.to_owned()).or_default();
+    (record.state, record.touched_at) = (StepState::Pending, Some(entry.at));
+}
+
+/// Adds the standbys of completed conversions to the topology.
+pub(super) fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
+    while operation.status == Status::Ready
+        && let Some(monitor) = operation.plan.steps.iter().find_map(|step| missing_monitor(operation, step))
+    {
+        request(operation, entry, &monitor.id);
+        Arc::make_mut(&mut operation.plan).steps.push(monitor);
+    }
+}
+
+fn missing_monitor(operation: &Operation, conversion: &PlannedStep) -> Option<PlannedStep> {
+    let (_, node) = conversion.conversion().filter(|(_, node)| {
+        operation.is_done(conversion) && operation.plan.step(&monitor_id(&node.name)).is_none()
+    })?;
+    let model = operation.plan.step(&monitor_id(&operation.plan.traffic_topology()?.new.what.name))?;
+    let Some(Kind::KeepTraffic(keep)) = &model.action.kind else { return None };
+    let keep = KeepTraffic { node: Some(node.clone()), leader: false, ..keep.clone() };
+    Some(PlannedStep {
+        id: monitor_id(&node.name),
+        host: conversion.host.clone(),
+        agent: conversion.agent.clone(),
+        title: format!("Monitor {}", node.name),
+        action: Action { kind: Some(Kind::KeepTraffic(keep)) },
+        after: Vec::new(),
+        ..model.clone()
+    })
+}
+
+/// Refuses a `finish` that could not be completed as requested.
+pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<(), Diagnostic> {
+    let (plan, keeps_old) = (&operation.plan, operation.traffic.writer == Side::Old);
+    let is_routed = || {
+        plan.traffic_topology().is_some_and(|topology| topology.poolers.len() + topology.balancers.len() > 0)
+    };
+    let (message, hint) = if keeps_old && plan.borrows() {
+        (
+            "the borrowed members would not return to the old cluster",
+            "To keep the old cluster, run \"pgleap cancel\".",
+        )
+    } else if !takeover.is_none() && (keeps_old || !plan.is_on_same_hosts()) {
+        (
+            "--take-port and --remove-old require that the new cluster accepts writes, and that each of its nodes is on the host of an old node",
+            "Omit these options.",
+        )
+    } else if takeover.take_port && is_routed() {
+        (
+            "--take-port would cut off the poolers and balancers, which use the new port",
+            "Omit the option: their clients need no change.",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Diagnostic::unspecified(message).with_hint(hint))
+}
