@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds versions releases harness
+GROUPS := quick ci upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds same-hosts versions releases harness
 
 help:
 	@echo 'make setup             install what the demo and `make test` need (Debian 12, as root or with sudo)'
@@ -38,7 +38,7 @@ setup-servers:
 	tests/setup/servers.sh
 
 setup-versions:
-	tests/setup/servers.sh 13 17-older 19
+	tests/setup/servers.sh 11 12 13 14 17-older 19
 
 setup-browser:
 	tests/setup/packages.sh chromium chromium-driver fonts-dejavu-core
@@ -72,6 +72,7 @@ demo: setup-servers build
 	$(CARGO) run --bin demo
 
 playground: setup-servers build
+	tests/setup/servers.sh $$(echo "$(OPTIONS)" | grep -oP -- '--(old|new)[ =]+\K\S+')
 	$(CARGO) run --bin playground -- $(OPTIONS)
 
 playground-stop:
@@ -94,6 +95,7 @@ test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-seeds: setup-backups
+test-same-hosts: setup-hosts
 test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 

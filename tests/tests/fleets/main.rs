@@ -22,8 +22,10 @@ macro_rules! test_each {
 }
 
 mod bad_input;
+mod borrow;
 mod by_hand;
 mod cancel;
+mod check_server;
 mod clients;
 mod continuity;
 mod crash_matrix;
@@ -37,6 +39,7 @@ mod group_load;
 mod groups;
 mod handover_faults;
 mod hosts;
+mod hosts_one_server;
 mod hosts_patroni;
 mod idle_primary;
 mod import_cycles;
@@ -50,6 +53,7 @@ mod matrix;
 mod mtls;
 mod neighbors;
 mod next_operation;
+mod one_server;
 mod other_ways;
 mod outbox;
 mod own_paths;
@@ -70,6 +74,7 @@ mod resync;
 mod run_twice;
 mod setbacks;
 mod shared_poolers;
+mod side_by_side;
 mod slot_on_commit_record;
 mod snapshot;
 mod stopped_leader;

@@ -7,6 +7,7 @@
 //!   one pair of versions);
 //! - an index with an outdated collation version is rebuilt on the new cluster before any change is applied, and the
 //!   host's version is recorded;
+//! - DDL is replicated in both directions, and floating-point numbers are replicated and compared to their last bit;
 //! - pg_hba.conf may name groups and include files;
 //! - a transaction that bypasses the poolers is reported and waited for;
 //! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation, but blocks the
@@ -28,6 +29,10 @@ test_each! {
     from_16_to_18: ("16", "18"),
     from_15_to_19: ("15", "19"),
     from_15_to_17: ("15", "17"),
+    from_11_to_15: ("11", "15"),
+    from_11_to_18: ("11", "18"),
+    from_12_to_18: ("12", "18"),
+    from_14_to_18: ("14", "18"),
     from_13_to_18: ("13", "18"),
     from_13_to_17: ("13", "17"),
     from_18_to_18: ("18", "18"),
@@ -63,7 +68,7 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     let applications = Applications::create(scenario.fleet.old.primary(), "apps", tables).await?;
     scenario.fleet.apply_fix_sql(&[]).await?;
     let sorted = collations::create_outdated_collation(&scenario).await?;
-    if old == new {
+    if old == new || (old, new) == ("11", "15") {
         // In a move, the seed and the new node share one directory, which a cancel must remove.
         let before = scenario.old_cluster().await?;
         scenario.prepare_for_switchover().await?;
@@ -81,6 +86,7 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     }
     for writer in [Side::New, Side::Old] {
         scenario.switch().await?;
+        migrate(&scenario, writer).await?;
         applications.write(scenario.leader(writer)).await?;
         scenario.write_more(50).await?;
         applications.require_same(scenario.leader(Side::Old), scenario.leader(Side::New)).await?;
@@ -89,6 +95,9 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::Old, &records).await?;
 
+    if old == "11" {
+        finds_last_bit(&scenario).await?;
+    }
     switch_during_direct_transaction(&scenario).await?;
     scenario.finish().await?;
     ensure!(scenario.open_sides().await == [Side::New], "{:?} accept writes", scenario.open_sides().await);
@@ -158,5 +167,46 @@ async fn switch_during_direct_transaction(scenario: &Scenario) -> Result<()> {
     tokio::try_join!(scenario.switch(), committed)?;
     let row = scenario.leader(Side::New).value("shop", "SELECT * FROM shop.empty").await?;
     ensure!(row.as_deref() == Some("4711"), "{row:?}");
+    Ok(())
+}
+
+async fn migrate(scenario: &Scenario, writer: Side) -> Result<()> {
+    let statements = [
+        "ALTER TYPE mood ADD VALUE 'SIDE' BEFORE 'ok'",
+        "CREATE TABLE t_SIDE (id serial PRIMARY KEY, m mood, r real DEFAULT '0.1', p point, a float8[], c text COLLATE by_code)",
+        "INSERT INTO t_SIDE (m, p, a) SELECT m, point(random(), 0.1), ARRAY[random()] FROM unnest(enum_range(NULL::mood)) AS m",
+        "ALTER TABLE t_SIDE ADD x float8 DEFAULT random() / 3",
+        "ALTER TABLE t_SIDE ADD y float8 DEFAULT 0.1",
+        "CREATE INDEX CONCURRENTLY ON t_SIDE (m)",
+        "CREATE TABLE copy_SIDE AS SELECT x, r FROM t_SIDE",
+        "GRANT SELECT ON t_SIDE TO reader",
+    ];
+    let (client, side) =
+        (connect(&scenario.leader(writer).direct("shop")).await?, format!("{writer:?}").to_lowercase());
+    for statement in statements {
+        client.batch_execute(&statement.replace("SIDE", &side)).await?;
+    }
+    scenario.drain(writer).await?;
+    let sql =
+        format!("SELECT array_agg((m, float8send(x)) ORDER BY m) FROM t_{side} JOIN copy_{side} USING (x)");
+    let (old, new) = (
+        scenario.leader(Side::Old).value("shop", &sql).await?,
+        scenario.leader(Side::New).value("shop", &sql).await?,
+    );
+    ensure!(old.is_some() && old == new, "{old:?} became {new:?}");
+    scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name]).await.map(drop)
+}
+
+async fn finds_last_bit(scenario: &Scenario) -> Result<()> {
+    for (value, code) in [("0.10000000000000002", 7), ("0.1", 0)] {
+        switching::repair(
+            scenario.leader(Side::New),
+            "shop",
+            &format!("UPDATE shop.t_old SET y = {value} WHERE id = 1"),
+        )
+        .await?;
+        let ran = scenario.fleet.pgleap(&["validate", &scenario.fleet.name]).await?;
+        ensure!(ran.code == code, "{}", ran.text());
+    }
     Ok(())
 }

@@ -109,7 +109,8 @@ async fn every_port_enforces_certificate_roles() -> Result<()> {
     // Another host's agent may read the databases only after they were offered to it.
     let mut peer = PeerClient::new(channel(&fleet, "o1", "agent-n1").await?);
     let node = || Some(Node { name: "o1".into(), host: "o1".into(), ..Node::default() });
-    let tables = TablesRequest { node: node(), database: "postgres".into(), publication: String::new() };
+    let tables =
+        TablesRequest { row_text: 0, node: node(), database: "postgres".into(), publication: String::new() };
     let rows = HashRowsRequest { node: node(), database: "postgres".into(), ..HashRowsRequest::default() };
     let slots = SlotPositionsRequest { node: node(), ..SlotPositionsRequest::default() };
     let refused = [

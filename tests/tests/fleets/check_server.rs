@@ -1,0 +1,84 @@
+//! `pgleap check` with a connection string, and with no program on the path.
+
+use anyhow::{Result, ensure};
+use pgleap_tests::harness::postgres::PASSWORD;
+use pgleap_tests::harness::{Base, Cluster, ClusterOptions};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn needs_only_a_login() -> Result<()> {
+    let mut base = Base::new()?;
+    base.install(&["pgleap"])?;
+    let home = base.make_dir("home")?.to_string_lossy().into_owned();
+    for name in ["server", "other"] {
+        let request = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout {home}/{name}.key -out {home}/{name}.crt"
+        );
+        base.run("/usr/bin/openssl", &Vec::from_iter(request.split(' '))).await?;
+    }
+    let settings = [
+        ("ssl", "on".to_owned()),
+        ("ssl_cert_file", format!("{home}/server.crt")),
+        ("ssl_key_file", format!("{home}/server.key")),
+        ("autovacuum", "off".to_owned()),
+    ];
+    let options = ClusterOptions {
+        tablespaces: vec!["fast".into()],
+        settings: settings.map(|(name, value)| (name.to_owned(), value)).into(),
+        ..ClusterOptions::default()
+    };
+    let cluster = Cluster::make(&base, options).await?;
+    let (primary, port, standby) = (cluster.primary(), cluster.primary().port, cluster.nodes[1].port);
+    primary.execute("postgres", "CREATE DATABASE other").await?;
+    primary.execute("other", "CREATE SCHEMA hidden; CREATE TABLE hidden.keyless (v json); CREATE UNLOGGED TABLE hidden.u (p regproc)").await?;
+    base.user.write(
+        &base.join("home/.pgpass"),
+        &format!("*:*:postgres:app:{}\r\n", PASSWORD.replace('\\', "\\\\")),
+        0o600,
+    )?;
+    base.user.write(
+        &base.join("home/.pg_service.conf"),
+        &format!("[db]\nhost=localhost\nport={port}\nuser=app\n[next]\nport=1\n"),
+        0o600,
+    )?;
+    let next_xid = "SELECT pg_snapshot_xmax(pg_current_snapshot())";
+    let before = primary.value("postgres", next_xid).await?;
+
+    let (found, root) = ("hidden.u.p (regproc)", format!("sslrootcert={home}/server.crt"));
+    for (uri, code, expected) in [
+        (
+            format!("postgresql://postgres@:{port}?host={}", primary.socket_dir.display()),
+            3,
+            "these checks need the hosts",
+        ),
+        (
+            format!("postgresql://app@127.0.0.1:{standby},127.0.0.1:{port}/postgres"),
+            3,
+            "these checks need a superuser",
+        ),
+        ("service=db sslmode=require channel_binding=require".to_owned(), 3, found),
+        (format!("service=db sslmode=verify-full {root}"), 3, found),
+        (format!("service=db host=127.0.0.1 sslmode=verify-ca {root}"), 3, found),
+        (format!("service=db host=127.0.0.1 sslmode=verify-full {root}"), 1, "not valid for name"),
+        (format!("service=db sslmode=require sslrootcert={home}/other.crt"), 1, "invalid peer certificate"),
+        ("service=db sslmode=verify-ca".to_owned(), 1, "root.crt"),
+        ("service=db password=s3cret".to_owned(), 1, "password authentication failed"),
+        ("service=db require_auth=gss".to_owned(), 1, "not supported"),
+        (format!("service=db port={standby}"), 1, "is a standby"),
+    ] {
+        let output = base
+            .command("/usr/bin/env")
+            .args(["-i", &format!("HOME={home}"), "PGDATABASE=postgres", "PGUSER=nobody"])
+            .arg(base.join("bin/pgleap"))
+            .args(["check", &uri, "--to", "18"])
+            .output()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.code() == Some(code) && text.contains(expected) && !text.contains("s3cret"),
+            "{uri}: {text}"
+        );
+        ensure!(code != 3 || text.contains(found) && text.contains("hidden.keyless"), "{uri}: {text}");
+    }
+    ensure!(primary.value("postgres", next_xid).await? == before, "the check has written something");
+    base.passed();
+    Ok(())
+}

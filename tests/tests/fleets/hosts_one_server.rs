@@ -1,0 +1,39 @@
+//! The README's commands for one server, from the packages, on a host with systemd and a cluster of Debian's tools.
+
+use anyhow::{Context, Result, ensure};
+use pgleap_tests::failovers::TIMEOUT;
+use pgleap_tests::harness::{Binaries, eventually, skip};
+use pgleap_tests::hosts::{Hosts, impossible};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readme_commands_work_as_written() -> Result<()> {
+    if let Some(why) = impossible()? {
+        skip(&format!("cannot create containers: {why}"));
+        return Ok(());
+    }
+    let (mut hosts, binaries) = (Hosts::boot(&["h1"]).await?, Binaries::find()?);
+    let host = hosts.machine("h1");
+    for name in ["pgleap", "pgleap-agent"] {
+        let package =
+            binaries.target_dir().join(format!("packages/{name}_{}-1_amd64.deb", env!("CARGO_PKG_VERSION")));
+        host.copy(&package, &format!("/root/{name}.deb"))?;
+    }
+    host.ssh(&format!("set -e; dpkg -i /root/*.deb; ln -s {}/.. /usr/lib/postgresql/18; pg_createcluster 15 main --start; cd /; runuser -u postgres -- pgbench -i", binaries.postgres("18")?.display()))?;
+    let section =
+        include_str!("../../../README.md").split_once("**Upgrade one server**").context("the section")?.1;
+    for line in section.split("```").nth(1).context("the commands")?.trim().lines() {
+        println!("$ {line}\n{}", host.ssh(&format!("exec 2>&1; {line}"))?);
+    }
+    let left = host.ssh("ls -d /etc/pgleap /var/lib/pgleap/* /root/.config/pgleap; systemctl is-active pgleap-agent pgleap-coordinator; true")?;
+    ensure!(Vec::from_iter(left.split_whitespace()) == ["inactive"; 2], "{left}");
+    let query = "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -p 5432 -XAtc \"SELECT left(version(), 13), count(*) FROM pgbench_accounts\"";
+    ensure!(host.ssh(query)?.trim() == "PostgreSQL 18|100000");
+    hosts.power_off("h1")?;
+    hosts.power_on("h1").await?;
+    let found = eventually("the new server to start at boot", TIMEOUT, || async {
+        hosts.machine("h1").ssh(query).map(Some)
+    })
+    .await?;
+    ensure!(found.trim() == "PostgreSQL 18|100000", "{found}");
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! `pgleap local` without systemd, under the load of clients that try both ports.
+
+use anyhow::{Result, ensure};
+use pgleap_tests::failovers::TIMEOUT;
+use pgleap_tests::harness::ports::Port;
+use pgleap_tests::harness::{Base, Cluster, ClusterOptions, Server, eventually};
+use pgleap_tests::ledger::{self, Ledger, Target};
+use pgleap_tests::schema;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn is_set_up_upgraded_and_removed() -> Result<()> {
+    let (mut base, new_port) = (Base::new()?, Port::reserve()?);
+    base.install(&["pgleap", "pgleap-agent"])?;
+    let cluster = Cluster::make(
+        &base,
+        ClusterOptions {
+            nodes: vec!["o1".into()],
+            tablespaces: vec!["fast".into()],
+            ..ClusterOptions::default()
+        },
+    )
+    .await?;
+    let old = cluster.primary();
+    base.user.write(
+        &old.data_dir.join("pg_hba.conf"),
+        "local all all trust\nhost all,replication all 127.0.0.1/32 scram-sha-256\n",
+        0o600,
+    )?;
+    old.execute("postgres", "SELECT pg_reload_conf()").await?;
+    schema::make(old, Some("fast"), 100).await?;
+    let pgleap = async |line: &str| base.run(base.join("bin/pgleap"), &Vec::from_iter(line.split(' '))).await;
+    let setup = format!(
+        "local setup --to 18 --port {} --new-port {} --bin-dir {}",
+        old.port,
+        new_port.number,
+        base.binaries.postgres("18")?.display()
+    );
+    let mut both = old.direct("shop");
+    both.host("127.0.0.1")
+        .port(new_port.number)
+        .target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
+    let load = Ledger::start(vec![Target::new("shop", both)], ledger::Options::light(20.0)).await?;
+    let prepare = ["start main --accept-warnings", "watch main --until-idle"];
+    let (there, back) = (
+        "switchover main --accept direct-clients,materialized-views",
+        "reverse main --accept direct-clients,materialized-views",
+    );
+    for line in [
+        &[&setup, &setup, "check main"][..],
+        &prepare,
+        &["cancel main --yes --wait"],
+        &prepare,
+        &[there, back, there, "finish main --yes --take-port --remove-old", "local remove"],
+    ]
+    .concat()
+    {
+        if line == back {
+            ensure!(
+                pgleap("local remove")
+                    .await
+                    .is_err_and(|error| format!("{error:#}").contains("has not ended"))
+            );
+        }
+        pgleap(line).await?;
+        let before = load.acknowledged();
+        eventually("clients to commit", TIMEOUT, || async {
+            Ok((load.acknowledged() > before + 5).then_some(()))
+        })
+        .await?;
+    }
+    ledger::verify(&load.stop().await?, |database| old.config(database)).await?.require("the new server")?;
+    ensure!(
+        old.until(
+            "postgres",
+            "SELECT concat(current_setting('server_version_num')::int / 10000, to_regrole('pgleap'))"
+        )
+        .await?
+            == "18"
+    );
+    ensure!(
+        !old.data_dir.exists()
+            && !base.join("home/.config/pgleap").exists()
+            && !base.join("home/.local/state/pgleap").exists()
+    );
+    Server {
+        data_dir: old.data_dir.with_file_name("data-18"),
+        bin_dir: base.binaries.postgres("18")?,
+        ..old.clone()
+    }
+    .stop(&base)
+    .await?;
+    base.passed();
+    Ok(())
+}
