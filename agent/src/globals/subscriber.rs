@@ -17,7 +17,7 @@ use super::link::Link;
 use super::merge::{Action, merge};
 use super::problem::Problem;
 use super::renames::{self, Renames};
-use super::state::{Key, Snapshot, State};
+use super::state::{Key, Property, Snapshot, State};
 use super::{Mode, legacy, read, versions};
 use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError, WithContext, required};
@@ -290,6 +290,14 @@ impl Merging<'_> {
         // Unlike other changes, a rename must not be repeated.
         self.subscriber.save(&self.progress)?;
         self.read_own().await?;
+        // A rename clears an MD5 password. That is not a deliberate difference, so a new password must follow.
+        for key in found.values().map(|role| Key::Property(role.clone(), Property::Password)) {
+            if !self.own.state.contains_key(&key)
+                && self.progress.base.get(&key) != self.publisher.state.get(&key)
+            {
+                self.progress.base.remove(&key);
+            }
+        }
         Ok(BTreeSet::new())
     }
 

@@ -174,7 +174,7 @@ fn roles_are_replicated_beside_the_ddl_of_all_databases() {
     scenario("globals::roles_are_replicated_beside_the_ddl_of_all_databases", async || {
         let pair = Pair::new(15, 18).await;
         let have_role = |role: &str| format!("SELECT {TAG}.have_role('{role}')");
-        pair.old.sql("app", "CREATE ROLE gone LOGIN PASSWORD 'x'; CREATE ROLE former LOGIN PASSWORD 'y'");
+        pair.old.sql("app", "CREATE ROLE gone LOGIN PASSWORD 'x'; SET password_encryption = md5; CREATE ROLE former LOGIN PASSWORD 'y'");
         pair.old.sql(NASTY, "CREATE TABLE kept (id int PRIMARY KEY); GRANT SELECT ON kept TO gone, former");
         pair.new.until(NASTY, "SELECT to_regclass('kept') IS NOT NULL");
         assert_eq!(replicate(&pair, Side::New).await, []);
