@@ -8,13 +8,13 @@ use crate::scenario;
 
 /// Consumes values in a way that leaves nothing to replicate.
 fn consume(server: &Cluster, count: u32) {
-    let rolled_back = "PERFORM pg_current_xact_id(), lo_create(0); ROLLBACK;";
+    let rolled_back = "PERFORM txid_current(), lo_create(0); ROLLBACK;";
     server.sql("app", &format!("DO $$ BEGIN FOR i IN 1..{count} LOOP {rolled_back} END LOOP; END $$"));
 }
 
 /// What an application gets: a transaction ID and the OID of a large object.
 fn next(server: &Cluster) -> [u64; 2] {
-    let row = server.sql("app", "SELECT pg_current_xact_id(), lo_create(0)");
+    let row = server.sql("app", "SELECT txid_current(), lo_create(0)");
     let (xid, oid) = row.trim().split_once('|').unwrap();
     [xid, oid].map(|value| value.parse().unwrap())
 }

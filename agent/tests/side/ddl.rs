@@ -58,12 +58,17 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
     let text = crate::postgres::succeeded("pg_dump", dump.output().unwrap())
         .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL")
         // A keyword from 16 on.
-        .replace("\"system_user\"", "system_user");
+        .replace("\"system_user\"", "system_user")
+        // As version 11 prints them.
+        .replace("EXECUTE PROCEDURE", "EXECUTE FUNCTION")
+        .replace(" AS \"?column?\"", "");
     // Each server of these tests created its first tables itself, and has its own event trigger for
     // identities.
     let own =
         |line: &String| line.contains("TABLE public.") && line.ends_with(" TO client;") || line.contains(TAG);
-    comparable(&text).into_iter().filter(|line| !own(line)).collect()
+    // Each has its own initdb, which creates this schema differently from 15 on.
+    let of_initdb = |line: &String| pair.old.node.major < 15 && line.contains(" SCHEMA public ");
+    comparable(&text).into_iter().filter(|line| !own(line) && !of_initdb(line)).collect()
 }
 
 /// The number of rows of every table and a hash of them.

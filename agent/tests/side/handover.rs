@@ -15,7 +15,7 @@ use crate::scenario;
 /// Without a key, a repeated change shows as a second row.
 const SCHEMA: &str = "CREATE TABLE feed (n int); CREATE PUBLICATION feed FOR TABLE feed";
 const SLOTS: &str = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^pgleap'";
-const SUBSCRIPTIONS: &str = "SELECT subname, subenabled, subslotname, subbinary, subsynccommit FROM pg_subscription WHERE subname !~ '^pgleap'";
+const SUBSCRIPTIONS: &str = "SELECT subname, subenabled, subslotname, to_jsonb(s) @> '{\"subbinary\": true}', subsynccommit FROM pg_subscription s WHERE subname !~ '^pgleap'";
 
 fn server(name: &str, major: u32) -> Cluster {
     server_with(name, major, "wal_retrieve_retry_interval = 100ms")
@@ -35,7 +35,8 @@ fn conninfo(publisher: &Cluster) -> String {
 }
 
 fn subscribe(name: &str, publisher: &Cluster) -> String {
-    let options = "copy_data = false, binary = true, synchronous_commit = local";
+    let binary = if std::env::var_os("PGLEAP_OLD_MAJOR").is_none() { "binary = true," } else { "" };
+    let options = format!("copy_data = false, {binary} synchronous_commit = local");
     format!("CREATE SUBSCRIPTION {name} CONNECTION {} PUBLICATION feed WITH ({options})", conninfo(publisher))
 }
 

@@ -18,7 +18,7 @@ async fn readme_commands_work_as_written() -> Result<()> {
             binaries.target_dir().join(format!("packages/{name}_{}-1_amd64.deb", env!("CARGO_PKG_VERSION")));
         host.copy(&package, &format!("/root/{name}.deb"))?;
     }
-    host.ssh(&format!("set -e; dpkg -i /root/*.deb; ln -s {}/.. /usr/lib/postgresql/18; pg_createcluster 15 main --start; cd /; runuser -u postgres -- pgbench -i", binaries.postgres("18")?.display()))?;
+    host.ssh(&format!("set -e; dpkg -i /root/*.deb; ln -s {}/.. /usr/lib/postgresql/18; pg_createcluster 15 main --start; cd /; runuser -u postgres -- sh -c 'pgbench -i && psql -c \"DROP TABLE pgbench_history\"'", binaries.postgres("18")?.display()))?;
     let section =
         include_str!("../../../README.md").split_once("**Upgrade one server**").context("the section")?.1;
     for line in section.split("```").nth(1).context("the commands")?.trim().lines() {
