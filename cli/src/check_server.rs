@@ -2,7 +2,8 @@
 
 use pgleap_agent::error::{Result, StepError, WithContext};
 use pgleap_agent::inspect::server_facts;
-use pgleap_core::check::{run_on_server, tally};
+use pgleap_core::check::run_on_server;
+use pgleap_core::codes::tally;
 use pgleap_proto::agent::NodeQuery;
 use pgleap_proto::fleet::check_event::Kind;
 use pgleap_proto::fleet::{CheckEvent, CheckSummary};

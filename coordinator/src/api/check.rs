@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use pgleap_core::codes::tally;
 use pgleap_proto::agent::{Finished, finished, step_event};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckEvent, CheckRequest, CheckSummary, Finding, check_event};
@@ -17,7 +18,7 @@ use super::operation_check::{Inputs, evaluate};
 use super::{Api, Events};
 use crate::explain::explain_status;
 use pgleap_core::check::owners::Owners;
-use pgleap_core::check::{Facts, rehearsal, run, tally};
+use pgleap_core::check::{Facts, rehearsal, run};
 use pgleap_core::fleet::ClusterSpec;
 use pgleap_core::state::{Operation, Status as Lifecycle};
 

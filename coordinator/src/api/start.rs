@@ -27,7 +27,7 @@ impl Api {
         let facts = self.agents.facts(cluster).await;
         let id = new_id(&request.cluster);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
-        Ok(PlanReply { stages: pgleap_core::plan::stages(cluster), ..present(&plan) })
+        Ok(PlanReply { stages: pgleap_core::fleet::stages(cluster), ..present(&plan) })
     }
 
     pub(super) async fn start_operation(

@@ -4,16 +4,15 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use pgleap_proto::Code;
 use pgleap_proto::agent::{CureFacts, DatabaseFacts};
 use pgleap_proto::fleet::finding::Severity;
-use pgleap_proto::fleet::{CheckSummary, Finding, FindingItem};
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::fleet::{Finding, FindingItem};
 
 use super::checks::{OF_PG_UPGRADE, TABLE};
 use super::facts::{Facts, View};
 use super::owners::{Owners, Thing};
 use super::waivers;
-use crate::codes::{Occasion, shown};
 use crate::fleet::ClusterSpec;
 
 /// One precondition.
@@ -192,20 +191,6 @@ pub(super) fn few<T: AsRef<str>>(names: &[T]) -> String {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
     }
-}
-
-/// Gives a finding its code, and counts it.
-pub fn tally(summary: &mut CheckSummary, finding: &mut Finding) {
-    if finding.severity() != Severity::Ok && finding.code.is_empty() {
-        finding.code = shown(Occasion::Check(&finding.check), &Diagnostic::unspecified(&finding.message));
-    }
-    let CheckSummary { ok, notes, warnings, errors, .. } = summary;
-    *match finding.severity() {
-        Severity::Ok => ok,
-        Severity::Note => notes,
-        Severity::Warning => warnings,
-        Severity::Error => errors,
-    } += 1;
 }
 
 #[cfg(test)]

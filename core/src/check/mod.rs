@@ -20,7 +20,7 @@ pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
-pub use evaluate::{Check, Problem, Verdict, run, run_some, tally};
+pub use evaluate::{Check, Problem, Verdict, run, run_some};
 pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 pub use logins::Logins;
 pub use ready::{Unready, ready};

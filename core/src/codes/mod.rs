@@ -10,6 +10,8 @@ mod tests;
 
 use std::sync::LazyLock;
 
+use pgleap_proto::fleet::finding::Severity;
+use pgleap_proto::fleet::{CheckSummary, Finding};
 use pgleap_proto::{Code, Diagnostic};
 use serde::Deserialize;
 
@@ -228,4 +230,18 @@ impl Entry {
             _ => true,
         }
     }
+}
+
+/// Gives a finding its code, and counts it.
+pub fn tally(summary: &mut CheckSummary, finding: &mut Finding) {
+    if finding.severity() != Severity::Ok && finding.code.is_empty() {
+        finding.code = shown(Occasion::Check(&finding.check), &Diagnostic::unspecified(&finding.message));
+    }
+    let CheckSummary { ok, notes, warnings, errors, .. } = summary;
+    *match finding.severity() {
+        Severity::Ok => ok,
+        Severity::Note => notes,
+        Severity::Warning => warnings,
+        Severity::Error => errors,
+    } += 1;
 }

@@ -129,7 +129,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 21] = [
+const INFORMATIONAL_CHECKS: [&str; 22] = [
     "archiving",
     "certificates",
     "collations",
@@ -142,6 +142,7 @@ const INFORMATIONAL_CHECKS: [&str; 21] = [
     "latest-minor",
     "materialized-views",
     "minor-faults",
+    "old-major",
     "other-replication",
     "pooler-logins",
     "reindex",

@@ -17,6 +17,7 @@ mod rollout;
 mod rules;
 mod section;
 mod spec;
+mod stages;
 mod suggest;
 mod traffic;
 mod waiver;
@@ -33,6 +34,7 @@ pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,
 };
+pub use stages::stages;
 pub use suggest::nearest;
 pub use traffic::{BalancerSpec, PoolerKind, PoolerSpec, TrafficSpec};
 pub use waiver::WaiverSpec;

@@ -30,7 +30,6 @@ pub use build::{PlanError, build};
 pub(crate) use databases::slot_of;
 pub use present::present;
 pub use redirect::redirect;
-pub use same_host::stages;
 pub use survival::{NodeReport, Survival, survival};
 pub use switchover_positions::switchover_positions;
 pub use traffic::by_host;

@@ -4,7 +4,7 @@ use pgleap_common::units::count;
 
 use super::{Check, Problem, Verdict, View, setting};
 use crate::check::NewView;
-use crate::plan::stages;
+use crate::fleet::stages;
 
 pub(super) const CHECK: Check = Check {
     name: "borrowing",
