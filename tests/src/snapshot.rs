@@ -32,8 +32,8 @@ const CLUSTER: [(&str, &str); 11] = [
     ),
     (
         "slots",
-        "SELECT slot_name, plugin, slot_type, database, temporary, two_phase \
-         FROM pg_replication_slots ORDER BY 1",
+        "SELECT slot_name, plugin, slot_type, database, temporary, to_jsonb(s) ->> 'two_phase' \
+         FROM pg_replication_slots s ORDER BY 1",
     ),
     ("origins", "SELECT * FROM pg_replication_origin ORDER BY 1"),
     ("roles", "SELECT * FROM pg_authid ORDER BY oid"),

@@ -87,7 +87,7 @@ async fn attempt(
     );
     let tables = session.query_one(&sql, &[]).await.with_context(context)?;
     let options = session.query_one(OPTIONS, &[&major.cast_signed()]).await.with_context(context)?;
-    let script = pg_dump(node, database, tag, state_dir).await?;
+    let script = pg_dump(node, database, (tag, major), state_dir).await?;
     let statements = [public_schema(node.major, major), &portable(&script), tables.get(1)].concat();
     let reply = SchemaReply {
         statements,
@@ -103,7 +103,7 @@ async fn attempt(
 }
 
 /// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
-async fn pg_dump(node: &Node, database: &str, tag: &str, state_dir: &Path) -> Result<String> {
+async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_dir: &Path) -> Result<String> {
     let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
     let files = [file()?, file()?];
@@ -136,7 +136,14 @@ async fn pg_dump(node: &Node, database: &str, tag: &str, state_dir: &Path) -> Re
     let entries = program(node, "pg_restore").args(["--list", &archive]).run().await?.stdout;
     let wanted: String = entries.split_inclusive('\n').filter(|entry| !entry.contains(tag)).collect();
     std::fs::write(&list, wanted).with_context(context)?;
-    Ok(program(node, "pg_restore").args(["--use-list", &list, "-f", "-", &archive]).run().await?.stdout)
+    let for_subscriber =
+        (!PgVersion(major).has(Feature::TableAccessMethods)).then_some("--no-table-access-method");
+    Ok(program(node, "pg_restore")
+        .args(for_subscriber)
+        .args(["--use-list", &list, "-f", "-", &archive])
+        .run()
+        .await?
+        .stdout)
 }
 
 /// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.

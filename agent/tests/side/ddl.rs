@@ -79,7 +79,15 @@ fn rows(pair: &Pair, side: Side) -> String {
          AND relnamespace <> '{TAG}'::regnamespace"
     );
     let server = pair.server(side);
-    server.sql("app", &format!("SET TimeZone = 'UTC'; {} ORDER BY 1", server.sql("app", &list).trim()))
+    // Version 11 prints floating-point numbers like later ones only if they are rounded.
+    let digits = u8::from(pair.old.node.major > 11);
+    server.sql(
+        "app",
+        &format!(
+            "SET TimeZone = 'UTC'; SET extra_float_digits = {digits}; {} ORDER BY 1",
+            server.sql("app", &list).trim()
+        ),
+    )
 }
 
 pub fn check_same(pair: &Pair, writer: Side, what: &str) {

@@ -34,8 +34,12 @@ fn conninfo(publisher: &Cluster) -> String {
     format!("'host=127.0.0.1 port={} user=other dbname=app password=hunter2'", publisher.node.port)
 }
 
+fn has_binary() -> bool {
+    std::env::var("PGLEAP_OLD_MAJOR").map_or(true, |major| major.as_str() >= "14")
+}
+
 fn subscribe(name: &str, publisher: &Cluster) -> String {
-    let binary = if std::env::var_os("PGLEAP_OLD_MAJOR").is_none() { "binary = true," } else { "" };
+    let binary = if has_binary() { "binary = true," } else { "" };
     let options = format!("copy_data = false, {binary} synchronous_commit = local");
     format!("CREATE SUBSCRIPTION {name} CONNECTION {} PUBLICATION feed WITH ({options})", conninfo(publisher))
 }
@@ -70,7 +74,8 @@ impl Chain {
             server.until(database, &format!("SELECT max(n) = {} FROM feed", written.lines().count() - 1));
             assert_eq!(server.sql(database, rows), written, "{}", server.node.name);
         }
-        assert_eq!(primary.sql("app", SUBSCRIPTIONS), "in ☃|t|upstream|t|local\n");
+        let binary = if has_binary() { 't' } else { 'f' };
+        assert_eq!(primary.sql("app", SUBSCRIPTIONS), format!("in ☃|t|upstream|{binary}|local\n"));
         assert_eq!((fenced.sql("app", SUBSCRIPTIONS).trim(), fenced.sql("app", SLOTS).trim()), ("", ""));
     }
 
@@ -136,7 +141,7 @@ fn interrupted_handover_is_rolled_back_or_completed() {
             recover_on(chain.pair.server(side)).await;
             assert_eq!(
                 chain.pair.server(side).sql("app", SUBSCRIPTIONS),
-                "in ☃|f||t|local\n",
+                if has_binary() { "in ☃|f||t|local\n" } else { "in ☃|f||f|local\n" },
                 "while fenced"
             );
             chain.pair.abort(&chain.pair.token(), side, Side::Old).await.unwrap();

@@ -7,7 +7,7 @@ ALTER TABLE invoice RENAME TO bill; UPDATE bill SET note = 'paid' WHERE id = 1; 
 BEGIN; CREATE TABLE never (id int PRIMARY KEY); ROLLBACK;
 -- Values that the same statement would not give twice.
 ALTER TABLE customer ADD COLUMN created timestamptz NOT NULL DEFAULT now();
-ALTER TABLE customer ADD COLUMN token uuid DEFAULT gen_random_uuid();
+ALTER TABLE customer ADD COLUMN token uuid DEFAULT md5(random()::text)::uuid;
 ALTER TABLE customer ADD COLUMN number bigserial;
 CREATE TABLE keyless (v int); INSERT INTO keyless SELECT g FROM generate_series(1, 50) g; ALTER TABLE keyless ADD COLUMN id bigserial PRIMARY KEY;
 UPDATE keyless SET v = v + 1;

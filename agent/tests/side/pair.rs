@@ -64,7 +64,7 @@ pub fn server_with(name: &str, major: u32, more: &str) -> Cluster {
     // Runs these tests with another old version.
     let major = std::env::var("PGLEAP_OLD_MAJOR")
         .ok()
-        .filter(|_| major == 15)
+        .filter(|_| major == 15 && name != "third")
         .map_or(major, |other| other.parse().unwrap());
     let bin = binaries(major);
     let mut server = Cluster::start(name, major, &bin, &format!("{CONFIGURATION}\n{more}"));

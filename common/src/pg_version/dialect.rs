@@ -20,7 +20,12 @@ const COLUMNS: [(Feature, &str, &str, &str); 5] = [
 ];
 
 /// Patterns, and their replacements without the feature.
-const EXPRESSIONS: [(Feature, &str, &str); 6] = [
+const EXPRESSIONS: [(Feature, &str, &str); 7] = [
+    (
+        ExecuteFunction,
+        r"pg_get_triggerdef\([^()]+\)",
+        r#"regexp_replace($0, '^((?:[^''"]|''[^'']*''|"[^"]*")*) EXECUTE PROCEDURE ', '\1 EXECUTE FUNCTION ')"#,
+    ),
     (InlinedCtes, r"AS MATERIALIZED", r"AS"),
     (PlanCacheMode, r"SET (LOCAL )?plan_cache_mode = force_generic_plan", r""),
     (

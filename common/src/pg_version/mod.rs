@@ -53,6 +53,7 @@ macro_rules! features {
 
 features! {
     12: {
+        ExecuteFunction: "Triggers are printed with `EXECUTE FUNCTION` instead of `EXECUTE PROCEDURE`.",
         GeneratedColumns: "Generated columns.",
         InlinedCtes: "`WITH` queries are inlined unless they are `MATERIALIZED`.",
         NondeterministicCollations: "Nondeterministic collations.",

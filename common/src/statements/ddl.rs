@@ -4,7 +4,7 @@
 //! directions of replication use the same ones. Each script begins with what it is for.
 
 use super::identity;
-use crate::pg_version::{Feature, PgVersion};
+use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
@@ -157,7 +157,6 @@ pub fn create(
     version
         .sql(&fill(format!("{BASE}{}", SCRIPTS.concat()), schema, subscriptions))
         .replace("{auto_resync}", &auto_resync.to_string())
-        .replace("{has_access_methods}", &version.has(Feature::TableAccessMethods).to_string())
         .replace("{policy}", &literal(policy.name()))
         .replace("{logins}", &list(logins))
 }
@@ -188,11 +187,7 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
          SET LOCAL session_replication_role = origin; \
          UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
         list_previous_with(subscriptions, true),
-        literal(
-            &fill(script, schema, subscriptions)
-                .replace("{auto_resync}", "true")
-                .replace("{has_access_methods}", "true")
-        )
+        literal(&fill(script, schema, subscriptions).replace("{auto_resync}", "true"))
     )
 }
 

@@ -45,7 +45,7 @@ async fn command(scenario: &Scenario, verb: &str, arguments: &[&str]) -> Result<
 }
 
 /// Waits until a database is replicated or has failed. Returns the description.
-async fn settled(scenario: &Scenario, name: &str, expected: DatabaseState) -> Result<String> {
+pub async fn settled(scenario: &Scenario, name: &str, expected: DatabaseState) -> Result<String> {
     let find = |status: &OperationStatus| {
         status
             .databases

@@ -15,6 +15,7 @@
 //! - from 19 on, `wal_level = replica` is sufficient.
 
 use anyhow::{Context, Result, ensure};
+use pgleap_proto::states::DatabaseState;
 use pgleap_tests::applications::Applications;
 use pgleap_tests::collations;
 use pgleap_tests::harness::postgres::{APP, REPLICATOR, connect};
@@ -87,6 +88,9 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     for writer in [Side::New, Side::Old] {
         scenario.switch().await?;
         migrate(&scenario, writer).await?;
+        if old < "13" {
+            create_database(&scenario, writer).await?;
+        }
         applications.write(scenario.leader(writer)).await?;
         scenario.write_more(50).await?;
         applications.require_same(scenario.leader(Side::Old), scenario.leader(Side::New)).await?;
@@ -179,6 +183,7 @@ async fn migrate(scenario: &Scenario, writer: Side) -> Result<()> {
         "ALTER TABLE t_SIDE ADD y float8 DEFAULT 0.1",
         "CREATE INDEX CONCURRENTLY ON t_SIDE (m)",
         "CREATE TABLE copy_SIDE AS SELECT x, r FROM t_SIDE",
+        "CREATE TRIGGER t BEFORE UPDATE ON t_SIDE FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger(' EXECUTE PROCEDURE ')",
         "GRANT SELECT ON t_SIDE TO reader",
     ];
     let (client, side) =
@@ -195,6 +200,15 @@ async fn migrate(scenario: &Scenario, writer: Side) -> Result<()> {
     );
     ensure!(old.is_some() && old == new, "{old:?} became {new:?}");
     scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name]).await.map(drop)
+}
+
+async fn create_database(scenario: &Scenario, writer: Side) -> Result<()> {
+    let (publisher, name) = (scenario.leader(writer), format!("of_{writer:?}").to_lowercase());
+    publisher.execute("postgres", &format!("CREATE DATABASE {name}")).await?;
+    publisher.execute(&name, "CREATE TABLE t (id serial PRIMARY KEY); INSERT INTO t DEFAULT VALUES").await?;
+    crate::databases::settled(scenario, &name, DatabaseState::Replicated).await?;
+    publisher.execute(&name, "CREATE TABLE u AS TABLE t").await?;
+    scenario.leader(writer.other()).until(&name, "SELECT id FROM t JOIN u USING (id)").await.map(drop)
 }
 
 async fn finds_last_bit(scenario: &Scenario) -> Result<()> {

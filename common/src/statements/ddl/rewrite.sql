@@ -42,7 +42,7 @@ CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RET
      FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
      WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),
     CASE c.relkind WHEN 'p' THEN ' PARTITION BY ' || pg_get_partkeydef(id) ELSE (SELECT ' USING ' || quote_ident(amname) FROM pg_am WHERE oid = c.relam
-      AND (amname <> 'heap' OR {has_access_methods})) END,
+      AND (amname <> 'heap' OR current_setting('default_table_access_method', true) <> 'heap')) END,
     (SELECT ' WITH (' || string_agg(format('%I = %L', option_name, option_value), ', ') || ')' FROM pg_options_to_table(c.reloptions)),
     (SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace WHERE oid = c.reltablespace))
   FROM pg_class c WHERE c.oid = id
