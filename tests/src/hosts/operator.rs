@@ -101,10 +101,22 @@ impl<'h> Operator<'h> {
     /// Stops the writer on the old host, and waits until both new hosts have everything that it wrote.
     pub async fn equal(&self, old: &str, new: [&str; 2]) -> Result<()> {
         let count = "runuser -u postgres -- psql -XAtc 'SELECT count(*), sum(id) FROM entry'";
-        let old = self.hosts.machine(old).ssh(&format!("systemctl stop writer; {count}"))?;
+        let primary = self.hosts.machine(old);
+        primary.ssh("systemctl stop writer")?;
+        // A session outlives its client while its commit waits for the disk or for a synchronous standby.
+        let sessions = "runuser -u postgres -- psql -XAtc \"SELECT count(*) FROM pg_stat_activity \
+            WHERE application_name = 'psql' AND pid <> pg_backend_pid()\"";
+        let ended = async || Ok((primary.ssh(sessions)? == "0").then_some(()));
+        eventually("the end of the writer's session", STAGE_TIMEOUT, ended).await?;
+        let old = primary.ssh(count)?;
         for name in new {
-            let same = async || Ok((self.hosts.machine(name).ssh(count)? == old).then_some(()));
-            eventually(&format!("{old} rows on {name}"), STAGE_TIMEOUT, same).await?;
+            let same = async || {
+                let found = self.hosts.machine(name).ssh(count)?;
+                ensure!(found == old, "it has {found}");
+                Ok(Some(()))
+            };
+            let waited = eventually(&format!("{old} rows on {name}"), STAGE_TIMEOUT, same).await;
+            waited.with_context(|| format!("status: {:?}", self.operation()))?;
         }
         Ok(())
     }
