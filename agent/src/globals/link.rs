@@ -14,7 +14,7 @@ use pgleap_proto::traffic::Cluster;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::error::{Result, WithContext, required};
+use crate::error::{Code, Result, WithCode, WithContext, required};
 use crate::peer_client;
 
 /// Longest wait for a reply. The subscriber's node is locked meanwhile.
@@ -96,7 +96,8 @@ impl Link {
         let host = &self.publisher.host;
         match tokio::time::timeout(RPC_TIMEOUT, call)
             .await
-            .with_context(|| format!("{context} on host {host}"))?
+            .with_context(|| format!("{context} on host {host}"))
+            .with_code(Code::PeerAgentUnreachable)?
         {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) => Err(peer_client::refused(host, context, &status)),

@@ -29,7 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// attempt, up to the second value.
 const COPY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(15));
-/// The copy of the rows is given up after this many errors, which outlast the restart of a server.
+/// A copy is given up after this many errors, which outlast the restart of a server.
 const MAX_COPY_FAILURES: u32 = 5;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -132,10 +132,7 @@ pub(super) async fn advance(context: TaskContext, slot: String) {
             }
             Err(status) => {
                 failures += u32::from(status.code() == tonic::Code::FailedPrecondition);
-                let is_final = matches!(
-                    (pending.state, failures),
-                    (State::Creating, 1..) | (State::Copying, MAX_COPY_FAILURES..)
-                );
+                let is_final = gives_up(pending.state, failures, &status);
                 pending.to(if is_final { State::Removing } else { pending.state }, Some(failure(&status)))
             }
         };
@@ -143,6 +140,17 @@ pub(super) async fn advance(context: TaskContext, slot: String) {
             propose(&context, &known, change).await;
         }
         backoff.wait().await;
+    }
+}
+
+/// A schema that cannot be restored fails in the same way every time, unlike a timeout or a terminated session.
+fn gives_up(state: State, failures: u32, status: &Status) -> bool {
+    let is_interrupted = Diagnostic::from_status(status)
+        .is_some_and(|error| error.is(Code::PeerAgentUnreachable) || error.sqlstate.starts_with("57"));
+    match state {
+        State::Creating if status.code() == tonic::Code::FailedPrecondition && !is_interrupted => true,
+        State::Creating | State::Copying => failures >= MAX_COPY_FAILURES,
+        _ => false,
     }
 }
 
@@ -238,5 +246,20 @@ impl Agents {
             Ok(())
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_schema_copy_is_retried() {
+        let [timeout, rejected] = [Code::PeerAgentUnreachable, Code::DatabaseNotChanged]
+            .map(|code| Diagnostic::new(code, "failed").into_status(tonic::Code::FailedPrecondition));
+        assert!(!gives_up(State::Creating, 1, &timeout));
+        assert!(gives_up(State::Creating, MAX_COPY_FAILURES, &timeout));
+        assert!(gives_up(State::Creating, 1, &rejected));
+        assert!(!gives_up(State::Removing, MAX_COPY_FAILURES, &rejected));
     }
 }
