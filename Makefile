@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds same-hosts versions releases harness
+GROUPS := quick ci upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy same-hosts versions releases harness
 
 help:
 	@echo 'make setup             install what the demo and `make test` need (Debian 12, as root or with sudo)'
@@ -17,6 +17,7 @@ help:
 	@echo 'make simulate          the simulation with SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make bench             measure a conversion and the pause of a switchover'
 	@echo 'make bench-apply       measure how fast a backlog is applied, and the latency after a switchover'
+	@echo 'make bench-copy        measure a logical copy, compared with a subscription and pgcopydb'
 	@echo 'make bench-idle        measure what an idle operation costs'
 	@echo 'make bench-group       measure three coordinators with 10, 100 and 1,000 simulated agents (long)'
 	@echo 'make deb, make rpm     packages of agent and coordinator in target/packages'
@@ -96,7 +97,7 @@ test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
-test-versions: setup-versions
+test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
 test-all: lint doc-examples setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
@@ -121,6 +122,12 @@ bench-apply: PROFILE ?= release
 bench-apply: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --bins
 	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- reads cached prewarm
+
+bench-copy: PROFILE ?= release
+bench-copy: setup-servers
+	tests/setup/packages.sh pgcopydb
+	$(CARGO) build --profile $(PROFILE) --workspace --bins
+	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- copy
 
 # With debug builds, like that of the release with which it compares.
 bench-idle: setup-newest-release
@@ -147,4 +154,4 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test doc-examples $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

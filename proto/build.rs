@@ -5,6 +5,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "diagnostic",
         "node",
         "handover",
+        "copy",
         "throughput",
         "traffic",
         "step",
@@ -26,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         // Plans without it stay as earlier releases store them.
         .field_attribute("CloneNode.neighbor", "#[serde(skip_serializing_if = \"Option::is_none\")]")
+        .field_attribute("Subscribe.resumes", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -7,6 +7,7 @@
 pub mod config;
 pub mod context;
 pub mod continuity;
+pub mod copy;
 pub mod databases;
 pub mod definitions;
 pub mod error;

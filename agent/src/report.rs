@@ -35,16 +35,24 @@ impl Reporter {
     /// Reports the step's progress. A `total` of 0 means unknown.
     pub fn progress(&self, done: u64, total: u64, unit: &str, message: impl Into<String>) {
         let (unit, message) = (unit.to_owned(), message.into());
-        self.publish(Progress { done, total, unit, message, diagnostic: None });
+        self.publish(Progress { done, total, unit, message, ..Progress::default() });
     }
 
     /// Reports the step's progress together with the condition that delays it.
     pub fn delayed(&self, done: u64, total: u64, unit: &str, cause: StepError) {
         let (unit, message) = (unit.to_owned(), cause.to_string());
-        self.publish(Progress { done, total, unit, message, diagnostic: Some(cause.diagnostic) });
+        self.publish(Progress {
+            done,
+            total,
+            unit,
+            message,
+            diagnostic: Some(cause.diagnostic),
+            details: Vec::new(),
+        });
     }
 
-    fn publish(&self, progress: Progress) {
+    /// Reports the progress with all its fields.
+    pub fn publish(&self, progress: Progress) {
         // Sends while it holds the lock. So a new watcher gets the event either among the recent ones or as
         // the next one.
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);

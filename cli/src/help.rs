@@ -13,7 +13,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Prepare an upgrade", &["fleet", "check", "plan", "rehearse"]),
     ("Upgrade", &["start", "switch-reads", "switchover", "reverse", "convert", "finish"]),
     ("Monitor", &["status", "watch", "events", "logs", "web", "audit"]),
-    ("Control an operation", &["hold", "proceed", "database", "retry", "cancel", "abandon"]),
+    ("Control an operation", &["hold", "proceed", "database", "throttle", "retry", "cancel", "abandon"]),
     ("Verify and troubleshoot", &["validate", "diff", "statements", "resync", "evidence", "explain"]),
     ("Administer pgleap", &["local", "serve", "members", "pki"]),
     ("Other", &["completions", "manual", "version"]),

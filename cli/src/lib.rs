@@ -45,6 +45,7 @@ mod summary;
 mod switch_reads;
 mod switchover;
 mod text_file;
+mod throttle;
 mod traffic;
 mod validate;
 mod values;
@@ -314,6 +315,8 @@ enum Command {
     /// Prints the keys of rows that differ, and rows that could not be applied. Operators only; recorded in the
     /// audit log.
     Evidence(evidence::Evidence),
+    /// Change the rate limit of a logical copy
+    Throttle(throttle::Throttle),
     /// Explain an error code, a check or a step; needs no coordinator
     Explain(explain::Explain),
     /// Set up or remove pgleap for the one server on this host
@@ -389,6 +392,7 @@ async fn run(command: Command, connection: &Connection, version: &str, out: &mut
         Command::Explain(args) => args.run(out),
         Command::Events(args) => args.run(connection, out).await,
         Command::Logs(args) => args.print(connection, out, true).await,
+        Command::Throttle(args) => args.run(connection, out).await,
         Command::Evidence(args) => args.run(connection, out).await,
         Command::Diff(args) => args.run(connection, out).await,
         Command::Validate(args) => args.run(connection, out).await,

@@ -56,9 +56,13 @@ impl Plan {
 fn purpose(phase: &str, plan: &PlanReply) -> &'static str {
     match serde_json::from_value(phase.into()) {
         Ok(Phase::Check) => "test the restore of the schema",
+        Ok(Phase::Seed) if plan.is_copy => "initialize the new primary",
+        Ok(Phase::Convert) if plan.is_copy => "create publications and slots, copy the schema and the rows",
         Ok(Phase::Seed) => "build the new cluster as physical standbys",
         Ok(Phase::Convert) => "create publications and slots, promote the seed",
-        Ok(Phase::Upgrade) if plan.old_major == plan.new_major => "fence and start the new cluster",
+        Ok(Phase::Upgrade) if plan.is_copy || plan.old_major == plan.new_major => {
+            "fence and start the new cluster"
+        }
         Ok(Phase::Upgrade) => "run pg_upgrade, start the new cluster",
         Ok(Phase::Replicate) => "subscribe, catch up, compare rows",
         Ok(Phase::Route) => "prepare the switchover and reverse replication",
@@ -149,8 +153,14 @@ mod tests {
             ..PlanStep::default()
         };
         let steps = vec![step("seed", "n2", true), step("seed", "n1", true), step("retire", "o1", false)];
-        let plan =
-            PlanReply { stages: Vec::new(), cluster: "ledger".into(), old_major: 15, new_major: 18, steps };
+        let plan = PlanReply {
+            is_copy: false,
+            stages: Vec::new(),
+            cluster: "ledger".into(),
+            old_major: 15,
+            new_major: 18,
+            steps,
+        };
         let summary = render_summary(&Out::captured(false), &plan);
         let [title, seed, retire, warning] = summary.lines().collect::<Vec<_>>()[..] else {
             panic!("{summary}")

@@ -311,6 +311,7 @@ fn render_step(out: &Out, step: &StepStatus) -> String {
         if !progress.message.is_empty() {
             text.push_str(&format!("  {}", progress.message));
         }
+        text.extend(progress.details.iter().map(|line| format!("\n             {line}")));
     }
     if !step.message.is_empty() {
         text.push_str(&format!("\n           {}", out.paint(Tone::Warn, &step.message)));

@@ -358,6 +358,7 @@ fn status_screen() {
         ..OperationStatus::default()
     };
     let progress = |done, total, unit: &str| Progress {
+        details: Vec::new(),
         done,
         total,
         unit: unit.into(),

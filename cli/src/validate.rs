@@ -237,6 +237,7 @@ ok         1 of 2 indexes of the new cluster passed amcheck";
     async fn remaining_time_is_estimated_from_the_rate() {
         let mut estimator = Estimator { first: None, last_printed: Instant::now() };
         let at = |done| Progress {
+            details: Vec::new(),
             done,
             total: 6000,
             unit: "rows".into(),

@@ -95,6 +95,7 @@ codes! {
     CheckThroughput = 1030,
     CheckOldMajor = 1031,
     CheckSameHosts = 1032,
+    CheckCopy = 1033,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,
@@ -234,6 +235,9 @@ codes! {
     ReplicationObjectMissing = 2611,
     HashesIncomparable = 2612,
     StepResyncFailed = 2613,
+    NotConvertible = 2614,
+    CopyFailed = 2615,
+    CopyInterrupted = 2616,
     // Phase route
     NodeRecordMissing = 2701,
     PoolerNotStaged = 2702,

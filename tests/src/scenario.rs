@@ -31,13 +31,15 @@ pub struct Options {
     /// Starts a second load, whose transactions stay open for this long. They start one after another, so
     /// that one is always open.
     pub held: Option<Duration>,
+    /// Whether database `shop` has encoding LATIN1.
+    pub latin1: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let mut fleet = FleetOptions::default();
         fleet.old.tablespaces = vec![TABLESPACE.to_owned()];
-        Options { fleet, rows: 1_000, rate: 60.0, held: None }
+        Options { fleet, rows: 1_000, rate: 60.0, held: None, latin1: false }
     }
 }
 
@@ -69,6 +71,12 @@ impl Scenario {
     /// Creates the fleet and its databases, applies the fleet file, and starts the load.
     pub async fn begin(options: Options) -> Result<Scenario> {
         let fleet = Fleet::make(options.fleet.clone()).await?;
+        if options.latin1 {
+            let create = format!(
+                "CREATE DATABASE shop OWNER {APP} TEMPLATE template0 ENCODING LATIN1 LC_COLLATE 'C' LC_CTYPE 'C'"
+            );
+            fleet.old.primary().execute("postgres", &create).await?;
+        }
         let tablespace = options.fleet.old.tablespaces.first().map(String::as_str);
         let databases = schema::make(fleet.old.primary(), tablespace, options.rows).await?;
         fleet.apply().await?;

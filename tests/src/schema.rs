@@ -17,7 +17,13 @@ pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Resu
     primary.execute("postgres", ROLES).await?;
     for database in DATABASES {
         let name = ident(database);
-        primary.execute("postgres", &format!("CREATE DATABASE {name} OWNER {APP}")).await?;
+        if primary
+            .value("postgres", &format!("SELECT 1 FROM pg_database WHERE datname = '{database}'"))
+            .await?
+            .is_none()
+        {
+            primary.execute("postgres", &format!("CREATE DATABASE {name} OWNER {APP}")).await?;
+        }
         let settings = format!(
             "ALTER DATABASE {name} SET search_path = shop, public;
              ALTER ROLE reader IN DATABASE {name} SET statement_timeout = '5s';

@@ -19,7 +19,7 @@ mod attach;
 mod commits;
 mod decide;
 pub mod own_slots;
-mod permit;
+pub(crate) mod permit;
 mod publisher;
 pub mod skips;
 mod trail;

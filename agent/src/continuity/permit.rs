@@ -19,7 +19,7 @@ pub(super) fn exists(node: &Node, slot: &str) -> bool {
 }
 
 /// Without a password file, the link only shows that the server has not restarted.
-pub(super) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()> {
+pub(crate) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()> {
     let link = path(node, slot);
     let create = || {
         if let Some(directory) = link.parent().filter(|directory| !directory.exists()) {

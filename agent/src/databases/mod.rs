@@ -3,7 +3,7 @@
 
 mod check;
 mod publisher;
-pub mod schema;
+
 mod subscriber;
 
 use std::time::Duration;

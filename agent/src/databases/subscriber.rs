@@ -6,7 +6,8 @@ use pgleap_common::unsplit;
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::SchemaRequest;
 
-use super::{Database, refusal, schema};
+use super::{Database, refusal};
+use crate::copy::schema;
 use crate::error::{Result, WithContext, required};
 use crate::globals::Problem;
 use crate::monitor::{self, resync};

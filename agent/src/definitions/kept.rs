@@ -115,3 +115,28 @@ pub fn remove(state_dir: &Path, operation: &str, state: State, node: &Node) -> R
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
     records::forget::<SchemaSnapshot>(state_dir, operation)
 }
+
+/// Saves both snapshots of a logical copy. They excuse only differences in how objects are printed, so `pgleap diff`
+/// reports whatever the copy lacks.
+pub(crate) async fn keep_copied(
+    cx: &Context,
+    node: &Node,
+    databases: &[String],
+    mut old: Definitions,
+) -> Result<()> {
+    let new = super::read(node, databases, "").await?;
+    old.retain(|object, parts| {
+        let Some(copy) = new.get(object) else { return false };
+        parts.retain(|part| copy.iter().any(|other| other.subject == part.subject));
+        true
+    });
+    for (state, all) in [(State::OldAtConversion, old), (State::NewAtConversion, new)] {
+        records::save_compact(
+            &cx.config.state_dir,
+            &cx.operation,
+            &name(state, node),
+            &SchemaSnapshot(all.into_iter().collect()),
+        )?;
+    }
+    Ok(())
+}

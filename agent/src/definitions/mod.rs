@@ -28,8 +28,8 @@ use tokio_postgres::types::ToSql;
 use crate::error::redact::without_secrets;
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql::{self, PRINTED_ALIKE, Session};
-pub(crate) use kept::is_kept;
 pub use kept::{forget, keep, keep_takeover, remove};
+pub(crate) use kept::{is_kept, keep_copied};
 use queries::{IN_DATABASE, OF_SERVER, PASSWORDS, Query, SCOPE};
 pub use recent::Recent;
 

@@ -13,6 +13,7 @@
 //! | `legacy.rs` | operations that still replicate through the table `shared` |
 
 mod base;
+mod copy;
 pub(crate) mod legacy;
 mod link;
 mod merge;
@@ -30,6 +31,7 @@ pub use base::record_initial_state;
 pub(crate) use base::{
     forget, forget_base, forget_database, forget_node, record_copied_state, record_first_state,
 };
+pub(crate) use copy::copy;
 pub(crate) use link::Link;
 pub use link::peer_is_current;
 pub use problem::Problem;

@@ -218,7 +218,7 @@ pub(crate) async fn subscribes(session: &Session, cluster: &Cluster, side: Side)
 }
 
 /// The parser's own message could quote a secret.
-fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
+pub(super) fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
     serde_json::from_slice(json).map_err(|_| {
         StepError::new(
             Code::IncompatibleRequest,

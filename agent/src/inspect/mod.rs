@@ -23,25 +23,29 @@ use futures::future::join_all;
 use nix::unistd::{AccessFlags, eaccess};
 use pgleap_proto::agent::{
     BalancerFacts, DirectoryFacts, InspectReply, InspectRequest, LoginsQuery, MoveFacts, NodeFacts,
-    NodeQuery, PoolerFacts, PoolerLogins, UnreadableFile,
+    NodeQuery, PoolerFacts, PoolerLogins, ServerFacts, UnreadableFile,
 };
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::pooler::Kind;
-use pgleap_proto::traffic::{Balancer, Neighbors, Pooler, Side};
+use pgleap_proto::traffic::{Balancer, CopyFacts, Neighbors, Pooler, Side};
 
 use crate::config::AgentConfig;
+use crate::copy::conversion;
 use crate::error::{Code, Diagnostic, Result, WithCode, WithContext};
 use crate::fence;
 use crate::host::mounts;
 use crate::monitor::reads::balancer;
 use crate::pg::{control, hba, neighbors, sql};
 use crate::pooler::{self, Ends, SessionPools};
+use crate::wait::Wait;
 
 pub use server::{Connect, facts as server_facts};
 
 /// Replaces the operation's name in file names while there is no operation.
 const NO_OPERATION: &str = "check";
 
+/// How long `check` reads rows for a logical copy. A step reads all of them later.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for one pooler, which may query a slow name server. The host's other facts wait for it.
 const POOLER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -184,7 +188,9 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
                 }
             }
             match server::facts(node, &session, query).await {
-                Ok(server) => facts.server = Some(server),
+                Ok(server) => {
+                    (facts.copy, facts.server) = (copy_facts(node, &server, query).await, Some(server))
+                }
                 Err(error) => {
                     facts.connect_error = error.to_string();
                     facts.connect_diagnostic = Some(error.diagnostic);
@@ -242,4 +248,18 @@ fn port_conflict(node: &Node) -> String {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => format!("TCP port {port} is in use"),
         _ => String::new(),
     }
+}
+
+async fn copy_facts(node: &Node, server: &ServerFacts, query: &NodeQuery) -> Vec<CopyFacts> {
+    let Some(options) = query.copy.as_ref().filter(|_| !server.in_recovery) else { return Vec::new() };
+    let (limit, mut all) = (Wait::of(CONVERSION_TIMEOUT), Vec::new());
+    for database in server.databases.iter().filter(|database| database.allow_connections) {
+        let facts = conversion::inspect(node, &database.name, options.locale.as_ref(), Some(&limit)).await;
+        all.push(facts.unwrap_or_else(|error| CopyFacts {
+            database: database.name.clone(),
+            obstacles: vec![error.message.clone()],
+            ..CopyFacts::default()
+        }));
+    }
+    all
 }

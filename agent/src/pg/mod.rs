@@ -39,6 +39,7 @@ pub mod subscription_owner;
 pub mod subscriptions;
 pub mod unlogged;
 pub mod upstream;
+pub(crate) mod wire;
 
 use std::path::Path;
 

@@ -104,6 +104,7 @@ impl Agent for AgentService {
                 jobs::forget(state_dir, operation);
                 let removals = [
                     readers::forget(state_dir, operation),
+                    crate::state::records::forget::<crate::copy::meter::MaxRate>(state_dir, operation),
                     crate::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),

@@ -61,8 +61,7 @@ impl HandoverSource for HandoverService {
         let SourceRequest { node, database } = source.unwrap_or_default();
         let node = offered_secrets(&self.host, &peer, node.as_ref(), |offered| *offered == database)?;
         let dumped =
-            crate::databases::schema::dump(&node, &database, (&tag, major), &self.host.config.state_dir)
-                .await;
+            crate::copy::schema::dump(&node, &database, (&tag, major), &self.host.config.state_dir).await;
         dumped.map(Response::new).map_err(failed)
     }
 

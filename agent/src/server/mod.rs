@@ -13,6 +13,7 @@
 mod agent;
 mod callers;
 mod comparison;
+mod copy;
 mod databases;
 mod events;
 mod facts;
@@ -37,6 +38,7 @@ use pgleap_proto::agent::agent_server::AgentServer;
 use pgleap_proto::agent::databases_server::DatabasesServer;
 use pgleap_proto::agent::peer_server::PeerServer;
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
+use pgleap_proto::traffic::copy_source_server::CopySourceServer;
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
 use pgleap_proto::traffic::throughput_server::ThroughputServer;
 use pgleap_proto::traffic::traffic_server::TrafficServer;
@@ -160,6 +162,7 @@ impl Server {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let handover = HandoverSourceServer::new(handover::HandoverService { host: host.clone() })
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let copy = CopySourceServer::new(copy::CopyService { host: host.clone() });
         let peer = PeerServer::new(peer::PeerService { host })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -172,6 +175,7 @@ impl Server {
             .add_service(agent)
             .add_service(traffic)
             .add_service(handover)
+            .add_service(copy)
             .add_service(databases)
             .add_service(throughput)
             .add_service(peer);

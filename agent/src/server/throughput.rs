@@ -7,7 +7,7 @@ use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::throughput_server::Throughput;
 use pgleap_proto::traffic::{
     AnalyzeTablesReply, ApplyRatesReply, ChangeBatch, ChangesRequest, Cluster, DecodingReply,
-    DecodingRequest, HotPages, NodeRequest, PrewarmReply, PrewarmRequest,
+    DecodingRequest, HotPages, LimitCopyReply, LimitCopyRequest, NodeRequest, PrewarmReply, PrewarmRequest,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,6 +17,7 @@ use super::callers::Callers;
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
+use crate::copy::meter::MaxRate;
 use crate::error::{Code, StepError};
 use crate::monitor::Monitor;
 use crate::state::records;
@@ -72,6 +73,18 @@ impl Throughput for ThroughputService {
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(batches))))
+    }
+
+    async fn limit_copy(
+        &self,
+        request: Request<LimitCopyRequest>,
+    ) -> Result<Response<LimitCopyReply>, Status> {
+        self.callers.acts(&request, "limit a copy").await?;
+        let LimitCopyRequest { target, bytes_per_second } = request.into_inner();
+        let NodeRequest { operation, node } = target.unwrap_or_default();
+        records::save(&self.host.config.state_dir, &operation, &node, &MaxRate(bytes_per_second))
+            .map_err(failed)?;
+        Ok(Response::new(LimitCopyReply {}))
     }
 
     async fn apply_rates(&self, request: Request<NodeRequest>) -> Result<Response<ApplyRatesReply>, Status> {

@@ -1,6 +1,7 @@
 //! The steps that an agent can execute. Each has its own file, and all implement one trait.
 
 pub mod convert;
+mod copy;
 pub mod replicate;
 pub mod retire;
 pub mod route;
@@ -57,6 +58,10 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::EnableChecksums(params) => Box::new(upgrade::enable_checksums::EnableChecksumsStep(params)),
         Kind::RemoveOld(params) => Box::new(retire::remove_old::RemoveOldStep(params)),
         Kind::TakePort(params) => Box::new(retire::take_port::TakePortStep(params)),
+        Kind::CheckConversion(params) => Box::new(copy::CheckConversionStep(params)),
+        Kind::InitCopy(params) => Box::new(copy::InitCopyStep(params)),
+        Kind::CopySchema(params) => Box::new(copy::CopySchemaStep(params)),
+        Kind::CopyRows(params) => Box::new(copy::CopyRowsStep(params)),
         Kind::CatchUp(params) => Box::new(replicate::catch_up::CatchUpStep(params)),
         Kind::CheckUpgrade(params) => Box::new(seed::check_upgrade::CheckUpgradeStep(params)),
         Kind::CleanPromoted(params) => Box::new(convert::clean_promoted::CleanPromotedStep(params)),

@@ -8,7 +8,7 @@
 //! | `prefetch/` | reads the pages that an apply worker is about to need |
 //! | `streams.rs` | splits the tables over several subscriptions |
 //! | `settings.rs` | server settings for a long catch-up |
-//! | `publisher.rs`, `walsender.rs` | what the publisher's agent contributes |
+//! | `publisher.rs` | what the publisher's agent contributes |
 //! | `prewarm/` | loads the source's hot pages, and gathers statistics, before clients move |
 
 mod database;
@@ -18,7 +18,7 @@ pub mod prewarm;
 pub(crate) mod publisher;
 pub mod settings;
 mod streams;
-mod walsender;
+
 mod workers;
 
 use std::path::PathBuf;

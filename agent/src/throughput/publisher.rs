@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_postgres::Row;
 
-use super::walsender::WalSender;
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::sql::{self, ident, literal};
+use crate::pg::wire::Wire;
 use crate::pg::{shared, slots};
 use crate::validate::sessions::lease_any;
 
@@ -95,7 +95,8 @@ pub(crate) async fn changes<E>(
         ident(&copy),
         Lsn(*from_lsn)
     );
-    let mut walsender = WalSender::start(node, database, &[&create, &start]).await.with_context(context)?;
+    let mut walsender =
+        Wire::stream_changes(node, database, &[&create, &start]).await.with_context(context)?;
     let messages = walsender.receive().await.with_context(context)?;
     drop(held);
     // The loop notices a receiver that is gone.

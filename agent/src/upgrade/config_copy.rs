@@ -72,7 +72,7 @@ pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) 
 }
 
 /// Copies access rules, with the files that they include. Absolute paths in them stay as they are.
-fn copy_rules(file: &Path, directory: &Path, name: &str, major: u32) -> Result<()> {
+pub(crate) fn copy_rules(file: &Path, directory: &Path, name: &str, major: u32) -> Result<()> {
     let context = || format!("could not copy \"{}\"", file.display());
     let text = std::fs::read(file).with_context(context)?;
     let beside = file.parent().unwrap_or(Path::new("/"));

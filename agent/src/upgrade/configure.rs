@@ -99,7 +99,7 @@ fn copy_files(
         super::new_dir::copy_included(&text, seed.major, directory, staging)?;
     }
     for file in &translation.files {
-        let from = Path::new(&seed.data_dir).join(file);
+        let from = facts.files.join(file);
         if from.is_dir() {
             super::new_dir::copy_tree(&from, &staging.join(file))?;
         } else if from.exists() {

@@ -14,7 +14,7 @@ use crate::pg::control;
 use crate::pg::sql::{self, Session};
 
 /// Facts of a running seed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SeedFacts {
     /// `server_version`, for people.
     pub version: String,
@@ -22,6 +22,8 @@ pub struct SeedFacts {
     pub origin: Origin,
     /// Settings from its configuration files.
     pub settings: Vec<Setting>,
+    /// Where the files are that settings name by relative paths.
+    pub files: PathBuf,
     /// `hba_file`
     pub hba_file: PathBuf,
     /// `ident_file`
@@ -113,6 +115,7 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
             group_access: mode & 0o050 != 0,
         },
         settings,
+        files: seed.data_dir.clone().into(),
         hba_file: text("hba_file")?.into(),
         ident_file: text("ident_file")?.into(),
         databases: u32::try_from(row.try_get::<_, i64>("databases").with_context(context)?)

@@ -3,7 +3,7 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 
 /// The library that compares strings (`pg_database.datlocprovider`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum LocaleProvider {
     /// The operating system's C library.
     Libc,
@@ -27,7 +27,7 @@ impl LocaleProvider {
 
 /// Facts of the old cluster that determine the options. Locale and encoding are those of template0:
 /// `pg_upgrade` compares (before 16) or transfers (from 16 on) only those.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Origin {
     /// Name of the role with OID 10. `pg_upgrade` runs as this role and refuses any other.
     pub install_user: String,

@@ -21,7 +21,9 @@ pub enum Stage {
     Initialised,
     /// `pg_upgrade` was started as the job of this name.
     Upgrading(String),
-    /// `pg_upgrade` has succeeded, and the new server has not been started.
+    /// A logical copy has restored the schemas, and not all rows yet.
+    Copying,
+    /// `pg_upgrade` or the logical copy has succeeded, and the new server has not been started.
     Upgraded,
     /// The new server was started for users, or was about to be. The old server must never start again,
     /// because both share inodes.

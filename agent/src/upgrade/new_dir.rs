@@ -31,7 +31,7 @@ const NO_CONFIGURATION: &[&str] =
 const JOB: &str = "initdb";
 
 /// Refuses a directory that cannot become the new cluster's.
-pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
+pub fn check_unused(cx: &Context, node: &Node) -> Result<()> {
     let data_dir = cx.confine(&node.data_dir)?;
     if Marker::read(data_dir)?.is_some() {
         Marker::own(data_dir, &cx.operation)?;
@@ -51,7 +51,13 @@ pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
                  directory in the fleet file, apply the file, and start a new operation.",
         ));
     }
-    let (old, new) = (device(Path::new(&seed.data_dir))?, device(data_dir)?);
+    Ok(())
+}
+
+/// As [`check_unused`], for `pg_upgrade --link`.
+pub fn check(cx: &Context, seed: &Node, node: &Node) -> Result<()> {
+    check_unused(cx, node)?;
+    let (old, new) = (device(Path::new(&seed.data_dir))?, device(Path::new(&node.data_dir))?);
     if old != new {
         return Err(StepError::new(
             Code::LinkModeImpossible,

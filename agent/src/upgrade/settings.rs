@@ -14,7 +14,7 @@ use crate::pg::paths;
 use crate::pg::settings::is_on;
 
 /// One setting of a configuration file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Setting {
     /// As the server spells it.
     pub name: String,

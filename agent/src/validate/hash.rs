@@ -11,7 +11,7 @@ use tokio_postgres::{Client, Row};
 
 use super::reader::Reader;
 use super::sessions;
-use super::statement::{BINARY_FLOATS, Column, FLOATS, Range, Table};
+use super::statement::{AS_UTF8, BINARY_FLOATS, Column, FLOATS, Range, Table};
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::sql;
 
@@ -220,8 +220,21 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
     let mut columns = Vec::new();
     for row in &rows {
         let (name, type_oid) = (get(row, 0)?, get(row, 1)?);
-        let has_floats = request.row_text == BINARY_FLOATS && contains_floats(client, type_oid).await?;
-        columns.push(Column { name, has_floats, type_oid, type_name: get(row, 2)?, collate: get(row, 3)? });
+        let has_floats =
+            request.row_text & BINARY_FLOATS != 0 && contains(client, type_oid, &FLOATS, &[]).await?;
+        let has_sorted_parts = request.row_text & AS_UTF8 != 0
+            && contains(client, type_oid, &[], &["jsonb", "hstore", "tsvector"]).await?;
+        columns.push(Column {
+            name,
+            has_floats,
+            has_sorted_parts,
+            type_oid,
+            type_name: get(row, 2)?,
+            collate: get(row, 3)?,
+        });
+    }
+    if request.row_text & AS_UTF8 != 0 {
+        columns.sort_by(|a, b| a.name.cmp(&b.name));
     }
     let of = |name: &String| {
         let column = columns.iter().find(|column| column.name == *name).cloned();
@@ -293,11 +306,13 @@ fn unsigned(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
 }
 
-async fn contains_floats(client: &Client, type_oid: u32) -> Result<bool> {
+/// Whether a type is or contains one of these.
+async fn contains(client: &Client, type_oid: u32, oids: &[u32], names: &[&str]) -> Result<bool> {
     let sql = "WITH RECURSIVE part(id) AS (SELECT $1 UNION SELECT unnest(ARRAY[typbasetype, typelem] \
         || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) \
-        || ARRAY(SELECT rngsubtype FROM pg_range WHERE rngtypid = id)) FROM part JOIN pg_type t ON t.oid = id) SELECT FROM part WHERE id = ANY ($2)";
-    Ok(!query(client, sql, &[(&type_oid, Type::OID), (&FLOATS.as_slice(), Type::OID_ARRAY)])
+        || ARRAY(SELECT rngsubtype FROM pg_range WHERE rngtypid = id)) FROM part JOIN pg_type t ON t.oid = id) \
+        SELECT FROM part JOIN pg_type t ON t.oid = id WHERE id = ANY ($2) OR typname::text = ANY ($3)";
+    Ok(!query(client, sql, &[(&type_oid, Type::OID), (&oids, Type::OID_ARRAY), (&names, Type::TEXT_ARRAY)])
         .await?
         .is_empty())
 }

@@ -214,6 +214,12 @@ impl Comparison {
         // In this order, the subscriber has no DDL that the publisher's list lacks.
         let mut subscriber = self.subscriber.tables(database, "", self.row_text()).await?;
         let mut publisher = self.publisher.tables(database, publication, self.row_text()).await?;
+        // An agent of an earlier release does not report its encoding.
+        if publisher.encoding != subscriber.encoding && !publisher.encoding.is_empty() {
+            let row_text = self.row_text() | super::statement::AS_UTF8;
+            subscriber = self.subscriber.tables(database, "", row_text).await?;
+            publisher = self.publisher.tables(database, publication, row_text).await?;
+        }
         pairing::ignore_altered_columns(earlier, &publisher.tables, &mut subscriber.tables);
         // The tables of DDL replication hold separate state in each cluster. The schema has the name of the
         // subscription of the new cluster, to which that of the old cluster adds `_r`.

@@ -35,6 +35,9 @@ pub const ROW_TEXT: u32 = 1;
 
 /// As [`ROW_TEXT`], with floating-point numbers in binary, if one of the servers prints them with fixed precision.
 pub const BINARY_FLOATS: u32 = 2;
+/// Added to either of these if the servers have different encodings: all text is hashed in UTF-8.
+pub const AS_UTF8: u32 = 4;
+
 /// The built-in types that consist of floating-point numbers: float4, float8, point, lseg, path, box, polygon, line and
 /// circle, and the arrays of the first two.
 pub const FLOATS: [u32; 11] = [700, 701, 600, 601, 602, 603, 604, 628, 718, 1021, 1022];
@@ -53,6 +56,8 @@ pub struct Column {
     pub collate: String,
     /// Whether it contains floating-point numbers. Known only with [`BINARY_FLOATS`].
     pub has_floats: bool,
+    /// Whether it is printed in an order that depends on the encoding, as the keys of `jsonb` are. Known only with [`AS_UTF8`].
+    pub has_sorted_parts: bool,
 }
 
 /// A table with the columns to hash, ordered by name, and its key columns, in the key's order.
@@ -84,6 +89,14 @@ impl Column {
     fn hashed(&self, row_text: u32) -> String {
         let column = format!("t.{}", ident(&self.name));
         match self.type_oid {
+            _ if self.has_sorted_parts => format!(
+                r#"(SELECT CASE WHEN v ~ '^[[:ascii:]]*$' THEN v ELSE ARRAY(SELECT pg_catalog.convert_to(pg_catalog.btrim(part, ' "\'), 'UTF8')
+       FROM pg_catalog.regexp_split_to_table(v, '[,{{}}()]| (?='')') AS part ORDER BY 1)::text END FROM pg_catalog.format('%s', ROW({column})) AS v)"#
+            ),
+            oid::TEXT | oid::VARCHAR | oid::BPCHAR if row_text & AS_UTF8 != 0 => format!(
+                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} / 4 AND pg_catalog.octet_length(pg_catalog.convert_to({column}, 'UTF8')) > {MAX_INLINE_BYTES} \
+     THEN pg_catalog.sha256(pg_catalog.convert_to({column}, 'UTF8'))::text ELSE {column}::text END"
+            ),
             // The first eight bytes have the type's OID. Replication does not preserve the sign of NaN.
             _ if self.has_floats => format!(
                 "CASE WHEN pg_catalog.format('%s', {column}) = 'NaN' THEN '' ELSE pg_catalog.substr(pg_catalog.record_send(ROW({column})), 9) END"
@@ -128,6 +141,12 @@ impl Table {
 
     fn row_text(&self) -> String {
         let columns: Vec<_> = self.columns.iter().map(|column| column.hashed(self.row_text)).collect();
+        if self.row_text & AS_UTF8 != 0 {
+            return format!(
+                "pg_catalog.encode(pg_catalog.convert_to(ROW({})::text, 'UTF8'), 'escape') COLLATE \"C\"",
+                columns.join(", ")
+            );
+        }
         format!("ROW({})::text COLLATE \"C\"", columns.join(", "))
     }
 
@@ -321,7 +340,7 @@ fn sum() -> String {
 /// Returns one text: a row with every kind of value whose text has ever depended on a setting or a build, and
 /// its hash.
 pub fn calibration(row_text: u32) -> String {
-    let floats = if row_text == BINARY_FLOATS {
+    let floats = if row_text & BINARY_FLOATS != 0 {
         "pg_catalog.float8send(0.1)"
     } else {
         "0.1::float8 + 0.2::float8, 1e-20::float4"
@@ -346,6 +365,7 @@ mod tests {
     fn column(name: &str, type_oid: u32, type_name: &str) -> Column {
         Column {
             has_floats: false,
+            has_sorted_parts: false,
             name: name.into(),
             type_oid,
             type_name: type_name.into(),

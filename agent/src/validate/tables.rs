@@ -64,7 +64,7 @@ SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT e.extname::text FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_extension e ON e.oid = d.refobjid
     WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = c.oid AND d.objsubid = 0
       AND d.refclassid = 'pg_catalog.pg_extension'::regclass AND d.deptype = 'e' LIMIT 1),
-  (SELECT pg_catalog.md5(string_agg(pg_catalog.octet_length(a.attname::text) || ' ' || a.attname, ',' ORDER BY a.attname::text COLLATE "C"))
+  (SELECT pg_catalog.md5(string_agg(pg_catalog.octet_length({NAME}) || ' ' || {NAME}, ',' ORDER BY {NAME} COLLATE "C"))
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
   CASE WHEN c.relispartition THEN
     (SELECT array_agg(pn.nspname || '.' || p.relname) FROM pg_catalog.pg_partition_ancestors(c.oid) AS anc(relid)
@@ -86,7 +86,8 @@ fn database_order(major: u32) -> &'static str {
     if !PgVersion(major).has(Feature::DatabaseCollations) {
         "'c ' || d.datcollate::text || ' ' || coalesce(pg_catalog.pg_collation_actual_version(100), '')"
     } else {
-        "d.datlocprovider::text || ' ' || d.datcollate::text || ' ' || coalesce(pg_catalog.pg_database_collation_actual_version(d.oid), '')"
+        "d.datlocprovider::text || ' ' || coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', d.datcollate::text) \
+         || ' ' || coalesce(pg_catalog.pg_database_collation_actual_version(d.oid), '')"
     }
 }
 
@@ -133,11 +134,16 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         .with_context(context)?
         .try_get(0)
         .with_context(context)?;
+    let as_utf8 = request.row_text & statement::AS_UTF8 != 0;
     // Keys are compared as text.
-    let floats = statement::FLOATS.iter().filter(|_| request.row_text == statement::BINARY_FLOATS);
+    let floats = statement::FLOATS.iter().filter(|_| request.row_text & statement::BINARY_FLOATS != 0);
     let objects = Vec::from_iter(statement::OBJECTS.iter().chain(floats).map(u32::to_string)).join(",");
     let statement = lease
         .dialect(TABLES)
+        .replace(
+            "{NAME}",
+            if as_utf8 { "pg_catalog.convert_to(a.attname::text, 'UTF8')::text" } else { "a.attname::text" },
+        )
         .replace("{DATABASE_ORDER}", database_order(node.major))
         .replace("{OBJECTS}", &format!("{{{objects}}}"))
         .replace("$1", "$1::text");
@@ -155,7 +161,11 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         tables.push(TableFacts {
             schema: row.try_get(0).with_context(context)?,
             table: row.try_get(1).with_context(context)?,
-            key_order,
+            key_order: if as_utf8 && !key_order.is_empty() {
+                format!("{key_order} in {encoding}")
+            } else {
+                key_order
+            },
             columns: row.try_get::<_, Option<_>>(4).with_context(context)?.unwrap_or_default(),
             generated: row.try_get::<_, Option<_>>(5).with_context(context)?.unwrap_or_default(),
             estimated_rows: row.try_get(6).with_context(context)?,
@@ -170,7 +180,8 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     Ok(TablesReply {
         calibration,
         tables,
-        row_text: statement::ROW_TEXT.max(request.row_text.min(statement::BINARY_FLOATS)),
+        encoding,
+        row_text: statement::ROW_TEXT.max(request.row_text & (statement::BINARY_FLOATS | statement::AS_UTF8)),
     })
 }
 

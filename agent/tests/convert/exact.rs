@@ -220,6 +220,7 @@ fn conversion_under_load_applies_every_transaction_once() {
         servers.stop(&leader);
         servers.start(&leader);
         let subscribe = Kind::Subscribe(Subscribe {
+            resumes: false,
             node: Some(leader.clone()),
             publisher: Some(conninfo(&old)),
             publication: TAG.into(),

@@ -92,6 +92,7 @@ fn prepared_transaction_spanning_slot_creation_arrives_once() {
         servers.stop(&leader);
         servers.start(&leader);
         let subscribe = Subscribe {
+            resumes: false,
             node: Some(leader.clone()),
             publisher: Some(conninfo(&old)),
             publication: TAG.into(),

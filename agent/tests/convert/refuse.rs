@@ -227,6 +227,7 @@ fn standby_without_wal_and_subscription_at_wrong_lsn_are_refused() {
             Kind::EnableSubscriptions(EnableSubscriptions { node, subscription, slots, target_lsn })
         };
         let subscribe = Kind::Subscribe(Subscribe {
+            resumes: false,
             node: Some(new.clone()),
             publisher: Some(conninfo(&old)),
             publication: "pgleap_abc123".into(),

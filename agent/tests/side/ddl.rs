@@ -156,6 +156,7 @@ fn drop_reverse_subscription(pair: &Pair) -> Kind {
         format!("SELECT confirmed_flush_lsn - '0/0' FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let (host, port) = (pair.new.node.address.clone(), pair.new.node.port);
     Kind::Subscribe(Subscribe {
+        resumes: false,
         node: Some(pair.old.node.clone()),
         publisher: Some(Conninfo { host, port, user: "follower".into(), ..Conninfo::default() }),
         publication: name.clone(),

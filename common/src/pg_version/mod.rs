@@ -84,16 +84,20 @@ features! {
         IdleSessionTimeout: "`idle_session_timeout`.",
         LongOptions: "`pg_ctl` does not truncate its command at 1024 bytes.",
         NamedPasswordEncryption: "`password_encryption` no longer accepts a Boolean.",
+        PauseState: "`pg_get_wal_replay_pause_state`.",
+        PortableContainers: "Binary arrays and records are accepted although their user-defined types have other OIDs.",
         QuietInitdb: "`initdb --no-instructions`.",
         ReadAllData: "The role `pg_read_all_data`.",
         SlotStatistics: "`pg_stat_replication_slots`.",
         Streaming: "Logical replication of transactions in progress.",
         TargetPrimary: "libpq's `target_session_attrs=primary`.",
+        TidRangeScans: "A range of pages can be read without scanning the whole table.",
     }
     15: {
         ArchiveLibrary: "`archive_library`.",
         BackupStart: "`pg_backup_start` replaces `pg_start_backup`.",
         DatabaseCollations: "A database has a locale provider and a collation version.",
+        ParameterPrivileges: "`GRANT … ON PARAMETER`.",
         RestrictedPublicSchema: "Only the database owner can create objects in the schema `public`.",
         SubscriptionStatistics: "`pg_stat_subscription_stats`.",
     }
@@ -113,6 +117,7 @@ features! {
         BuiltinLocale: "The locale provider `builtin`, and `pg_database.datlocale`.",
         FailoverSlots: "Standbys can synchronize logical slots.",
         TransactionTimeout: "`transaction_timeout`.",
+        WalSummaries: "`summarize_wal`.",
     }
     18: {
         AnalyzeOnly: "`ANALYZE ONLY`.",

@@ -118,6 +118,11 @@ fn list(names: &[&str]) -> String {
     names.iter().map(|name| literal(name).trim_start().to_owned()).collect::<Vec<_>>().join(", ")
 }
 
+/// The schema that the subscriber has during the initial logical copy.
+pub fn copy_schema(schema: &str) -> String {
+    format!("{schema}_copy")
+}
+
 /// Fills in the placeholders of a script.
 fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     for (key, name) in event_triggers(schema) {
@@ -140,6 +145,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
         .replace("{lost}", &list(&[LOST]))
         .replace("{schema_name}", &list(&[schema]))
+        .replace("{copy}", &ident(&copy_schema(schema)))
         .replace("{schema}", &ident(schema))
         .replace("{subscriptions}", &list(&subscriptions))
 }

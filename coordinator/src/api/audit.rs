@@ -86,6 +86,7 @@ audited! {
     ValidateRequest: |_| "validate", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
+    ThrottleRequest: |_| "throttle", |r: &Self| r.name.clone(), |r: &Self| format!("{} bytes/s", r.bytes_per_second);
     CancelRequest: |_| "cancel", |r: &Self| r.name.clone(), @request_id;
     RetryRequest: |_| "retry", |r: &Self| r.name.clone(), @request_id;
     ConvertRequest: |_| "convert", |r: &Self| r.name.clone(), |r: &Self| r.node.clone(), @request_id;

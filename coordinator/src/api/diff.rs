@@ -8,6 +8,7 @@ use pgleap_proto::agent::{DefinitionsRequest, ObjectName};
 use pgleap_proto::fleet::{DiffReply, DiffRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{CleanPromoted, LogicalCopy};
 use pgleap_proto::{Code, Diagnostic};
 use prost::Message as _;
 use tonic::{Request, Status};
@@ -279,9 +280,9 @@ pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, Diagn
 /// The node that was upgraded, with its host.
 fn seed_of(operation: &Operation) -> Option<OnHost<Node>> {
     operation.plan.steps.iter().find_map(|step| match &step.action.kind {
-        Some(Kind::CleanPromoted(clean)) => {
-            Some(OnHost { host: step.host.clone(), agent: step.agent.clone(), what: clean.node.clone()? })
-        }
+        Some(
+            Kind::CleanPromoted(CleanPromoted { node, .. }) | Kind::CopySchema(LogicalCopy { node, .. }),
+        ) => Some(OnHost { host: step.host.clone(), agent: step.agent.clone(), what: node.clone()? }),
         _ => None,
     })
 }

@@ -67,7 +67,8 @@ use pgleap_proto::fleet::{
     PlanRequest, ProceedReply, ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply,
     SetDatabaseRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
     StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply,
-    SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
+    SwitchoverRequest, ThrottleReply, ThrottleRequest, TrySwitchoverReply, TrySwitchoverRequest,
+    ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -200,6 +201,12 @@ impl Fleet for Api {
     async fn retry(&self, request: Request<RetryRequest>) -> Result<Response<RetryReply>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "retry an operation").await?;
         let result = self.retry_operation(&caller.peer, request).await;
+        caller.answer(result).await
+    }
+
+    async fn throttle(&self, request: Request<ThrottleRequest>) -> Result<Response<ThrottleReply>, Status> {
+        let (caller, request) = self.audit.admit(request, CHANGE, "limit a copy").await?;
+        let result = self.limit_copy(&caller, request).await;
         caller.answer(result).await
     }
 

@@ -1,24 +1,62 @@
-//! The apply rates for the status, and warming a cluster before reads or writes move to it.
+//! The apply rates for the status, the rate limit of a copy, and warming a cluster before reads or writes move to it.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_core::plan::{OnHost, Phase, Side, TrafficTopology};
 use pgleap_core::state::Operation;
+use pgleap_proto::Diagnostic;
+use pgleap_proto::fleet::{ThrottleReply, ThrottleRequest};
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::{ApplyRate, NodeRequest, PrewarmRequest};
+use pgleap_proto::traffic::{ApplyRate, LimitCopyRequest, NodeRequest, PrewarmRequest};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::Api;
+use super::error::{find, invalid, refused};
 use crate::driver::ThroughputCalls;
 use crate::explain::explain_status;
+use crate::raft::audit::Authorized;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Leaves the rest of a request its share of [`pgleap_proto::bounds::OPERATOR_REQUEST`].
 const MAX_PREWARM_SECONDS: u32 = 300;
 
 impl Api {
+    pub(super) async fn limit_copy(
+        &self,
+        caller: &Authorized,
+        ThrottleRequest { name, bytes_per_second }: ThrottleRequest,
+    ) -> Result<ThrottleReply, Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let operation = find(&state, &name)?;
+        let is_due = operation.is_upgrading()
+            && operation.plan.copy_step().is_some_and(|step| !operation.is_done(step));
+        let Some(topology) = operation.plan.traffic_topology().filter(|_| is_due) else {
+            return Err(invalid(Diagnostic::unspecified(format!(
+                "no logical copy of \"{name}\" is in progress"
+            ))));
+        };
+        let call = async {
+            let (mut client, target) = self.throughput(operation, &topology.new).await?;
+            client.limit_copy(LimitCopyRequest { target: Some(target), bytes_per_second }).await
+        };
+        timeout(5 * RPC_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable("timed out")))
+            .map_err(|status| {
+                let message = format!(
+                    "could not set the limit on host \"{}\": {}",
+                    topology.new.host,
+                    explain_status(&status)
+                );
+                Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message)
+                    .into_status(Code::FailedPrecondition)
+            })?;
+        self.audit.done(caller).await?;
+        Ok(ThrottleReply { operation: operation.id.clone(), bytes_per_second })
+    }
+
     /// Empty if they are unknown. The status reports an agent that is down.
     pub(super) async fn apply_rates(&self, operation: &Operation) -> Vec<ApplyRate> {
         let replicates =

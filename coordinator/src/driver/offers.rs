@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pgleap_proto::agent::{NodeOffer, OfferRequest};
 use pgleap_proto::caller::Meant;
-use pgleap_proto::step::Action;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, CatchUp, Validate};
 use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
@@ -18,17 +18,40 @@ use pgleap_core::state::Operation;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The offer that a step needs, if its agent reads another host's node.
-pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Option<OnHost<Vec<NodeOffer>>> {
-    let (node, agent, slots) = match action.kind.as_ref()? {
-        Kind::CatchUp(catch_up) => (&catch_up.publisher_node, &catch_up.publisher_agent, &catch_up.slots),
-        Kind::Validate(validate) => (&validate.publisher_node, &validate.publisher_agent, &validate.slots),
-        _ => return None,
+/// The offers that a step needs, if its agent reads nodes of other hosts.
+pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Vec<OnHost<Vec<NodeOffer>>> {
+    let (sources, databases): (Vec<_>, Vec<String>) = match &action.kind {
+        Some(
+            Kind::CatchUp(CatchUp { publisher_node, publisher_agent, slots, .. })
+            | Kind::Validate(Validate { publisher_node, publisher_agent, slots, .. }),
+        ) => (
+            vec![(publisher_node, publisher_agent)],
+            slots.iter().map(|slot| slot.database.clone()).collect(),
+        ),
+        Some(kind @ (Kind::InitCopy(copy) | Kind::CopySchema(copy) | Kind::CopyRows(copy))) => {
+            let standby = copy.standby.iter().filter(|_| matches!(kind, Kind::CopyRows(_)));
+            let sources = copy.cluster.iter().flat_map(|cluster| &cluster.old_leader).chain(standby);
+            let replicated =
+                copy.cluster.iter().flat_map(|cluster| &cluster.databases).map(|one| &one.database);
+            (
+                sources.map(|at| (&at.node, &at.agent)).collect(),
+                replicated.chain(&copy.templates).cloned().collect(),
+            )
+        }
+        _ => return Vec::new(),
     };
-    let host = node.as_ref()?.host.clone();
-    let databases = slots.iter().map(|slot| slot.database.clone()).collect();
-    let offer = NodeOffer { reader: step.host.clone(), schemas: false, node: node.clone(), databases };
-    Some(OnHost { host, agent: agent.clone(), what: vec![offer] })
+    sources
+        .into_iter()
+        .filter_map(|(node, agent)| {
+            let offer = NodeOffer {
+                reader: step.host.clone(),
+                schemas: false,
+                node: node.clone(),
+                databases: databases.clone(),
+            };
+            Some(OnHost { host: node.as_ref()?.host.clone(), agent: agent.clone(), what: vec![offer] })
+        })
+        .collect()
 }
 
 /// The offers needed while a switchover is possible. Each primary's agent may read the databases of the other

@@ -210,7 +210,7 @@ impl StepTask {
             }
         }
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
-        if let Some(offered) = offers::of_step(&self.step, action) {
+        for offered in offers::of_step(&self.step, action) {
             for _ in 0..OFFER_ATTEMPTS {
                 match handshake.offer(&self.context.operation, &offered).await {
                     Ok(()) => break,

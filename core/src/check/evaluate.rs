@@ -9,16 +9,18 @@ use pgleap_proto::agent::{CureFacts, DatabaseFacts};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{Finding, FindingItem};
 
-use super::checks::{OF_PG_UPGRADE, TABLE};
+use super::checks::TABLE;
 use super::facts::{Facts, View};
 use super::owners::{Owners, Thing};
 use super::waivers;
-use crate::fleet::ClusterSpec;
+use crate::fleet::{ClusterSpec, Method};
 
 /// One precondition.
 pub struct Check {
     /// Its name in kebab case. Unique.
     pub name: &'static str,
+    /// The methods to which it applies.
+    pub methods: &'static [Method],
     /// What it verifies, for `pgleap explain`.
     pub verifies: &'static str,
     /// Why it matters.
@@ -144,7 +146,7 @@ fn evaluate<'t>(
     let view = View { owners, ..View::new(cluster, facts) };
     let mut findings = Vec::new();
     let mut skipped = Vec::new();
-    for check in checks.filter(|check| !cluster.is_move() || !OF_PG_UPGRADE.contains(&check.name)) {
+    for check in checks.filter(|check| check.methods.contains(&cluster.method())) {
         match (check.run)(&view) {
             None => skipped.push(check.name),
             Some(problems) if problems.is_empty() => {
@@ -237,7 +239,6 @@ mod tests {
     #[test]
     fn move_skips_the_checks_for_pg_upgrade() {
         use crate::check::testing::{healthy, of, of_a_move};
-        assert!(OF_PG_UPGRADE.iter().all(|name| TABLE.iter().any(|check| check.name == *name)));
         let mut case = of(of_a_move(healthy().cluster));
         for host in ["db3", "db4"] {
             case.host(host).rsync_version.clear();

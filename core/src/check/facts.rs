@@ -55,6 +55,7 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
             reach,
             fence_logins,
             measure_writes: true,
+            copy: cluster.copy.clone(),
             ..NodeQuery::default()
         };
         add_query(&node.host, query);
@@ -175,7 +176,11 @@ impl<'a> View<'a> {
             s.in_recovery && !s.upstream_host.is_empty() && Some(s.system_identifier) == identity
         };
         let replica = || self.old.iter().find(|old| old.server().is_some_and(usable));
-        let neighbor = self.cluster.new_leader().and_then(|node| self.cluster.neighbor(node));
+        let neighbor = self
+            .cluster
+            .new_leader()
+            .and_then(|node| self.cluster.neighbor(node))
+            .filter(|_| self.cluster.copy.is_none());
         let neighbor = self.old.iter().find(|old| {
             Some(old.spec) == neighbor && (old.spec == leader.spec || old.server().is_some_and(usable))
         });

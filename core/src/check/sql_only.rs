@@ -67,6 +67,7 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
     }
     let unseen = TABLE
         .iter()
+        .filter(|check| check.methods.contains(&cluster.method()))
         .map(|check| check.name)
         .filter(|name| is_in(PARTIAL, name) || findings.iter().all(|found| found.check != *name));
     let (privileged, of_hosts): (Vec<&str>, Vec<&str>) = unseen

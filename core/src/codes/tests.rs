@@ -134,6 +134,7 @@ const INFORMATIONAL_CHECKS: [&str; 22] = [
     "certificates",
     "collations",
     "connections",
+    "copy-forecast",
     "dependents",
     "direct-clients",
     "event-triggers",

@@ -143,8 +143,11 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
     compare(&what, balancers(old), balancers(new), changes, |balancer, _, _, changes| {
         changes.push(format!("{what} {balancer}: changed"));
     });
-    for (what, changed) in [("traffic", old.traffic != new.traffic), ("waivers", old.waivers != new.waivers)]
-    {
+    for (what, changed) in [
+        ("copy", old.copy != new.copy),
+        ("traffic", old.traffic != new.traffic),
+        ("waivers", old.waivers != new.waivers),
+    ] {
         if changed {
             changes.push(format!("cluster {name}: {what}: changed"));
         }

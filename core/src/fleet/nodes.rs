@@ -31,7 +31,7 @@ impl ClusterSpec {
     /// The seed of a new node: the physical standby of the old major. In a move the seed and the new node are
     /// the same.
     pub fn seed(&self, node: &NewNodeSpec) -> Node {
-        if self.is_move() {
+        if !self.has_separate_seed() {
             return self.new_node(node);
         }
         Node {

@@ -60,7 +60,13 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let old =
         old(section.section("old", Some("Add [cluster.old] with version, bin_dir and its nodes.")), hosts);
     let new = section.section("new", Some("Add [cluster.new] with version, bin_dir and its nodes."));
-    let new = new_cluster(new, hosts, &old);
+    let is_copy = section.optional_choice("method", &["clone", "copy"]) == Some("copy");
+    let new = new_cluster(new, hosts, &old, is_copy);
+    let copy = section.section("copy", None);
+    if copy.exists() && !is_copy {
+        section.fault("copy", "applies only to a logical copy", "Add method = \"copy\" to [[cluster]].");
+    }
+    let copy = Some(super::method::copy_options(copy, new.version)).filter(|_| is_copy);
     let poolers = section.sections("pooler", None).into_iter().map(|one| pooler(one, hosts)).collect();
     let balancers = section.sections("balancer", None).into_iter().map(|one| balancer(one, hosts)).collect();
     let traffic = traffic(section.section("traffic", None));
@@ -68,7 +74,7 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let options = options(section.section("options", None));
     let waivers = section.sections("waiver", None).into_iter().map(waiver).collect();
     section.finish();
-    ClusterSpec { name, old, new, options, poolers, balancers, traffic, guard, waivers }
+    ClusterSpec { name, old, new, options, poolers, balancers, traffic, guard, waivers, copy }
 }
 
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
@@ -169,13 +175,13 @@ fn old_node(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldNodeSpec {
     OldNodeSpec { name, host, agent, address, port, socket_dir, data_dir, config_file, rest }
 }
 
-fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) -> NewSpec {
+fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, is_copy: bool) -> NewSpec {
     let version = small(section.number("version", PgVersion::OLDEST_TARGET.0.into(), NEWEST_MAJOR, "18"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/18/bin\"");
-    let is_move = version > 0 && version == old.version;
+    let is_own_seed = is_copy || version > 0 && version == old.version;
     let old_bin_dir = section
         .optional_path("old_bin_dir", "\"/usr/lib/postgresql/15/bin\"")
-        .unwrap_or_else(|| if is_move { bin_dir.clone() } else { old.bin_dir.clone() });
+        .unwrap_or_else(|| if is_own_seed { bin_dir.clone() } else { old.bin_dir.clone() });
     let jobs = section.optional_number("jobs", 1, 1024).map(small);
     let environment = section.texts("environment");
     let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
@@ -189,7 +195,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
         let message = format!("exceeds the number of new standbys ({})", nodes.len() - 1);
         section.fault("synchronous_standbys", message, "Lower the number, or add a [[cluster.new.node]].");
     }
-    let nodes = nodes.into_iter().map(|node| new_node(node, hosts, is_move)).collect();
+    let nodes = nodes.into_iter().map(|node| new_node(node, hosts, is_own_seed)).collect();
     section.finish();
     NewSpec {
         version,
@@ -207,13 +213,13 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec) 
     }
 }
 
-/// Reads a new node. In a move it has only one directory and one configuration, so the file need not repeat
+/// Reads a new node. In a move or a copy it has only one directory and one configuration, so the file need not repeat
 /// them.
-fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_move: bool) -> NewNodeSpec {
+fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_own_seed: bool) -> NewNodeSpec {
     let Common { name, host, agent, address, port, socket_dir } = common(&mut section, hosts);
     let seed_example = "\"/var/lib/postgresql/15/ledger\"";
     let [borrow, replace] = ["borrow", "replace"].map(|key| section.optional_text(key, "\"ledger-old-3\""));
-    let seed_dir = if is_move || replace.is_some() {
+    let seed_dir = if is_own_seed || replace.is_some() {
         section.optional_path("seed_dir", seed_example)
     } else {
         Some(section.required_path("seed_dir", seed_example))
@@ -222,7 +228,7 @@ fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_move: bool) -> 
     let seed_dir = seed_dir.unwrap_or_else(|| data_dir.clone());
     let config_file_of_new = config_file(&mut section, "config_file");
     let mut seed_config_file = config_file(&mut section, "seed_config_file");
-    if is_move && seed_config_file.is_empty() {
+    if is_own_seed && seed_config_file.is_empty() {
         seed_config_file.clone_from(&config_file_of_new);
     }
     let rest = rest(&mut section);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_common::statements::ddl::Policy;
 use pgleap_proto::step::DdlPolicy;
-use pgleap_proto::traffic::Streams;
+use pgleap_proto::traffic::{CopyOptions, Streams};
 use serde::{Deserialize, Serialize};
 
 use super::guard::GuardSpec;
@@ -68,6 +68,9 @@ pub struct ClusterSpec {
     /// Warnings of the check that are accepted.
     #[serde(default)]
     pub waivers: Vec<WaiverSpec>,
+    /// Set with `method = "copy"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyOptions>,
 }
 
 /// The old cluster.
@@ -352,7 +355,7 @@ impl ClusterSpec {
     /// Whether the cluster keeps its major and only moves to other hosts. Then nothing is upgraded, and the
     /// promoted seeds become the new nodes.
     pub fn is_move(&self) -> bool {
-        self.old.version > 0 && self.old.version == self.new.version
+        self.method() == super::Method::Move
     }
 
     /// Name and agent address of every host that this cluster uses, each once, sorted by name.

@@ -197,3 +197,23 @@ fn diff_reports_changes() {
     assert!(old.touches(&removed, "ledger"));
     assert_eq!(diff(&removed, &old), ["cluster ledger: added"]);
 }
+
+#[test]
+fn copy_options_are_read_and_checked() {
+    let with_seeds = broken(&[("[[cluster]]", "[[cluster]]\nmethod = \"copy\"")]);
+    let copy: String =
+        with_seeds.split_inclusive('\n').filter(|line| !line.starts_with("seed_dir")).collect();
+    let read = |text: &str, keys: &str| parse(&format!("{text}\n[cluster.copy]\n{keys}"), "fleet.toml");
+    let spec = read(&copy, "max_rate = '2MB'").unwrap();
+    let options = spec.clusters[0].copy.as_ref().unwrap();
+    assert_eq!((options.max_rate, options.range_size, &options.locale), (2 << 20, 4 << 30, &None));
+    for (text, keys, fault) in [
+        (copy.as_str(), "encoding = 'UTF8'", "both are required"),
+        (&copy, "wal_segment_size = '3MB'", "power of two"),
+        (&with_seeds, "", "cannot be combined"),
+        (LEDGER, "max_rate = '2MB'", "method"),
+    ] {
+        let error = read(text, keys).unwrap_err().to_string();
+        assert!(error.contains(fault), "{error}");
+    }
+}

@@ -2,6 +2,7 @@
 //! stay empty here; `bind` fills them.
 
 mod convert;
+mod copy;
 mod replicate;
 mod route;
 mod same_host;
@@ -20,6 +21,7 @@ use super::traffic::Side;
 use crate::fleet::{NewNodeSpec, OldNodeSpec};
 
 pub(super) use convert::*;
+pub(super) use copy::*;
 pub(super) use replicate::*;
 pub(super) use route::*;
 pub(super) use same_host::*;

@@ -64,8 +64,10 @@ pub fn bind(
             verify.same_checkpoint = sources.stopped_replica()?.same_checkpoint
         }
         Some(Kind::CloneNode(clone)) if clone.only_if_unverified => clone.verified = sources.verified()?,
-        // A move relinks nothing, so there is no comparison.
-        Some(Kind::StartReplica(start)) if start.moved.is_none() => start.verified = sources.verified()?,
+        // A move or a copy relinks nothing, so there is no comparison.
+        Some(Kind::StartReplica(start)) if start.moved.is_none() && !plan.is_copy() => {
+            start.verified = sources.verified()?
+        }
         Some(Kind::Subscribe(subscribe)) => {
             subscribe.target_lsn = sources.target_lsn()?;
             subscribe.slots = sources.slots()?;

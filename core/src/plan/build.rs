@@ -11,7 +11,7 @@ use super::subject::Subject;
 use super::table::{After, At, Each, Row, rows};
 use super::types::{Plan, PlannedStep};
 use crate::check::{Facts, View, replicated};
-use crate::fleet::ClusterSpec;
+use crate::fleet::{ClusterSpec, Method};
 
 /// Why no plan can be built from these facts. `check` reports all problems.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,16 +48,20 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
     let no_plan = |reason| PlanError { cluster: cluster.name.clone(), reason };
     let draft = draft(&view, operation, tag).map_err(no_plan)?;
     let mut steps = Vec::new();
-    // For each row that a move leaves out: the steps that it would have followed. Steps after it follow those
+    // For each row that the method leaves out: the steps that it would have followed. Steps after it follow those
     // instead.
     let mut bridges: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for row in rows() {
         for subject in subjects(row, cluster) {
             let after = bridged(after(row, cluster, subject.name()), &bridges);
-            if row.in_moves || !cluster.is_move() {
+            if row.methods.contains(&cluster.method()) {
                 steps.extend(step(row, &draft, subject, after));
             } else {
-                bridges.insert(row.id(subject.name()), after);
+                // The steps of a copy are a branch beside those of a clone, which already follow the same steps.
+                bridges.insert(
+                    row.id(subject.name()),
+                    if row.methods == [Method::Copy] { Vec::new() } else { after },
+                );
             }
         }
     }
@@ -123,7 +127,7 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
         slots,
         reverse_slots,
         connectable,
-        jobs: cluster.new.jobs.unwrap_or(cpus).max(1),
+        jobs: cluster.jobs(cpus),
     })
 }
 
@@ -177,6 +181,11 @@ fn step(
         At::Node => subject.place(),
     };
     let expand = |text: &str| {
+        // A copy has no relinked standbys.
+        let text = text
+            .strip_suffix(" again if their files differ")
+            .filter(|_| draft.cluster.method() == Method::Copy)
+            .unwrap_or(text);
         text.replace("{node}", subject.name())
             .replace("{upstream}", &draft.upstream.name)
             .replace("{old}", &draft.old_leader.name)

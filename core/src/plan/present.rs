@@ -11,6 +11,7 @@ pub fn present(plan: &Plan) -> PlanReply {
         old_major: plan.old_major,
         new_major: plan.new_major,
         stages: Vec::new(),
+        is_copy: plan.is_copy(),
         steps: plan
             .steps
             .iter()

@@ -5,6 +5,7 @@ use pgleap_proto::step::Action;
 
 use super::subject::Builder;
 use super::types::{Finish, Phase};
+use crate::fleet::Method;
 
 mod check;
 mod convert;
@@ -36,9 +37,8 @@ pub struct Row {
     pub after: &'static [After],
     /// What `finish` does with it.
     pub finish: Finish,
-    /// Whether a move, where old and new major are the same, has this step. If not, the steps after it follow
-    /// those that it would have followed.
-    pub in_moves: bool,
+    /// The methods that have this step. In the others, the steps after it follow those that it would have followed.
+    pub methods: &'static [Method],
     pub(super) action: Builder<Action>,
     pub(super) commands: Builder<Vec<String>>,
 }

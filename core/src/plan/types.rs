@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use pgleap_proto::step::Action;
+use pgleap_proto::step::action::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::traffic::Side;
@@ -49,6 +50,16 @@ impl Plan {
     pub fn own_hosts(&self) -> BTreeSet<&str> {
         let hosts = self.steps.iter().map(|step| step.host.as_str());
         hosts.filter(|host| !self.shared_hosts.contains(*host)).collect()
+    }
+
+    /// The step that copies the rows, if the new cluster is seeded by logical copy.
+    pub fn copy_step(&self) -> Option<&PlannedStep> {
+        self.steps.iter().find(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
+    }
+
+    /// Whether the new cluster is seeded by logical copy.
+    pub fn is_copy(&self) -> bool {
+        self.copy_step().is_some()
     }
 
     /// The step with this id.

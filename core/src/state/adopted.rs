@@ -39,7 +39,7 @@ impl Operation {
 
     /// Whether the new cluster is promoted, and so no longer depends on the node that it was cloned from.
     fn is_converted(&self) -> bool {
-        self.has_done(|kind| matches!(kind, Kind::RecoverTo(_)))
+        self.has_done(|kind| matches!(kind, Kind::RecoverTo(_) | Kind::CopyRows(_)))
     }
 
     /// Whether a cluster can fail over. The new one can once all of its nodes run the new version.

@@ -439,6 +439,14 @@ impl Command {
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if plan.is_copy() =>
+            {
+                13
+            }
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if plan.needs_format_10() =>
             {
                 12

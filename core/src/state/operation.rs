@@ -265,7 +265,8 @@ impl Operation {
         steps.all(|step| self.is_done(step) || self.may_be_late(step))
     }
 
-    pub(super) fn is_done(&self, step: &PlannedStep) -> bool {
+    /// Whether the step has succeeded.
+    pub fn is_done(&self, step: &PlannedStep) -> bool {
         self.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)
     }
 

@@ -281,6 +281,7 @@ impl Fleet {
         let major = |version: &str| version.split('-').next().unwrap_or_default().parse();
         Ok(FleetFile {
             new_settings: Vec::new(),
+            copy: Vec::new(),
             hosts: hosts.map(|(name, agent)| (name.clone(), agent.endpoint())).collect(),
             cluster: self.name.clone(),
             old_version: major(&options.old.version)?,

@@ -121,6 +121,8 @@ pub struct FleetFile {
     pub balancers: Vec<BalancerEntry>,
     /// Lines of `[cluster.traffic]`.
     pub traffic: Vec<(String, String)>,
+    /// Lines of `[cluster.copy]`. With any, the method is `copy`.
+    pub copy: Vec<(String, String)>,
     /// Lines of `[cluster.guard]`.
     pub guard: Vec<(String, String)>,
 }
@@ -140,6 +142,9 @@ impl FleetFile {
             writeln!(out, "[[host]]\nname = {}\nagent = {}\n", quoted(name), quoted(agent))?;
         }
         writeln!(out, "[[cluster]]\nname = {}\n", quoted(&self.cluster))?;
+        if !self.copy.is_empty() {
+            writeln!(out, "method = \"copy\"")?;
+        }
         writeln!(
             out,
             "[cluster.old]\nversion = {}\nbin_dir = {}\nsuperuser = {}\n\
@@ -165,7 +170,7 @@ impl FleetFile {
             quoted(&self.new_bin_dir),
         )?;
         // A move to new hosts within one major has no separate seed: the seed is the new node.
-        let upgraded = self.old_version != self.new_version;
+        let upgraded = self.old_version != self.new_version && self.copy.is_empty();
         if upgraded {
             writeln!(out, "old_bin_dir = {}", quoted(&self.seed_bin_dir))?;
         }
@@ -197,9 +202,12 @@ impl FleetFile {
             writeln!(out)?;
         }
         self.write_traffic(out)?;
-        for (section, lines) in
-            [("options", &self.options), ("traffic", &self.traffic), ("guard", &self.guard)]
-        {
+        for (section, lines) in [
+            ("options", &self.options),
+            ("traffic", &self.traffic),
+            ("guard", &self.guard),
+            ("copy", &self.copy),
+        ] {
             if !lines.is_empty() {
                 writeln!(out, "[cluster.{section}]")?;
                 for (key, value) in lines {

@@ -73,6 +73,8 @@ pub struct Options {
     pub hold: Duration,
     /// Smallest and largest size of large values, in bytes.
     pub large: (usize, usize),
+    /// Whether to write only characters of LATIN1.
+    pub latin1: bool,
     /// Whether to run many short transactions: mostly a single statement and one round trip, and no large
     /// values.
     pub light: bool,
@@ -96,6 +98,7 @@ impl Default for Options {
             first_worker: 1,
             hold: Duration::ZERO,
             large: (20_000, 160_000),
+            latin1: false,
             light: false,
             timeout: Duration::from_secs(60),
         }

@@ -52,6 +52,7 @@ pub(super) struct Model {
     rng: StdRng,
     counter: i64,
     large: (usize, usize),
+    latin1: bool,
     holds: bool,
     light: bool,
     items: Vec<i64>,
@@ -72,6 +73,7 @@ impl Model {
             rng: StdRng::seed_from_u64(seed),
             counter: 0,
             large: options.large,
+            latin1: options.latin1,
             holds: !options.hold.is_zero(),
             light: options.light,
             items: Vec::new(),
@@ -195,7 +197,7 @@ impl Model {
             ["plain", "wörd", "☃", "quo'te", "back\\slash", "new\nline", "tab\there", "\u{1F418}"];
         let count = self.rng.random_range(1..6);
         let words: Vec<&str> = (0..count).map(|_| WORDS[self.rng.random_range(0..WORDS.len())]).collect();
-        format!("{} {}", self.counter, words.join(" "))
+        format!("{} {}", self.counter, words.join(" ")).replace(|c| self.latin1 && c > 'ÿ', "ÿ")
     }
 
     /// Records the changes of an acknowledged transaction.

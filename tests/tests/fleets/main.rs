@@ -28,6 +28,7 @@ mod cancel;
 mod check_server;
 mod clients;
 mod continuity;
+mod copy;
 mod crash_matrix;
 mod databases;
 mod ddl;

@@ -16,7 +16,7 @@ async fn begin(mut options: Options) -> Result<Scenario> {
     Scenario::begin(options).await
 }
 
-fn under_patroni() -> Options {
+pub fn under_patroni() -> Options {
     let mut options =
         patroni_fleets::options(2, PatroniOptions { controlled: true, ..PatroniOptions::steady() });
     options.fleet.new_patroni = Some(PatroniOptions::default().for_new());

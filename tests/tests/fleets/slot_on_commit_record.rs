@@ -187,6 +187,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
     server.stop(&fleet.base).await?;
     server.start(&fleet.base).await?;
     let subscribe = Subscribe {
+        resumes: false,
         node: Some(seed.clone()),
         publisher: Some(upstream),
         publication: PREFIX.into(),

@@ -160,6 +160,19 @@ impl CatchUpStep {
         }
     }
 
+    /// Catches up, and gives stale tables their definitions, between two waves of a logical copy.
+    pub(in crate::step) async fn between_waves(&self, cx: &Context) -> Result<()> {
+        loop {
+            self.pass_mark(cx).await?;
+            // Only `pass_mark` notices a failing worker.
+            if let Ok(result) =
+                tokio::time::timeout(DDL_ARRIVAL_TIMEOUT, resync(cx, &self.replication()).copy_all()).await
+            {
+                return result;
+            }
+        }
+    }
+
     /// Takes a mark now, waits until every slot has passed it, and returns it.
     async fn pass_mark(&self, cx: &Context) -> Result<Lsn> {
         let started = tokio::time::Instant::now();

@@ -81,7 +81,7 @@ impl SubscribeStep {
     /// before, and may be further on.
     fn is_at_target(&self, found: &Subscription) -> Result<bool> {
         let target = self.target()?;
-        Ok(found.origin == target || found.enabled && found.origin > target)
+        Ok(found.origin == target || (found.enabled || self.0.resumes) && found.origin > target)
     }
 
     /// The connection string by which the subscription in a database reaches the publisher.
@@ -119,6 +119,14 @@ impl SubscribeStep {
                         self.target()?
                     ))
                     .with_hint("Cancel the operation and start a new one."));
+                }
+                _ if self.0.resumes => {
+                    let message = format!(
+                        "the subscription that copied database \"{}\" has lost its position",
+                        slot.database
+                    );
+                    return Err(StepError::new(Code::ReplicationPositionLost, message)
+                        .with_hint("Cancel the operation and start a new one."));
                 }
                 _ => missing.push(slot),
             }

@@ -41,7 +41,7 @@ impl Step for UpgradeStep {
             Some(Stage::Upgraded) => return Ok(Probe::Done(self.verify(cx).await?)),
             Some(Stage::Upgrading(_) | Stage::Initdb) => return Ok(Probe::Ready),
             Some(Stage::Initialised) => {}
-            Some(Stage::Relinking | Stage::Relinked) | None => {
+            Some(Stage::Copying | Stage::Relinking | Stage::Relinked) | None => {
                 return Err(StepError::new(
                     Code::NewDirectoryReplaced,
                     format!("cannot upgrade into \"{}\" of node {}", node.data_dir, node.name),
@@ -168,7 +168,7 @@ impl Step for UpgradeStep {
                 ctl::manager(node).stop(StopMode::Fast).await?;
                 tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)?;
             }
-            Some(Stage::Initialised | Stage::Relinking | Stage::Relinked) | None => {}
+            Some(Stage::Initialised | Stage::Copying | Stage::Relinking | Stage::Relinked) | None => {}
         }
         pg_upgrade::remove_work_dir(cx);
         socket_dir::remove(cx, SOCKET_PURPOSE);

@@ -18,7 +18,7 @@ use crate::pg::sql::Session;
 use crate::pg::{large_objects, subscriptions};
 
 /// The objects of one transaction. Each takes a lock.
-const BATCH_OBJECTS: usize = 64;
+pub(crate) const BATCH_OBJECTS: usize = 64;
 
 /// For each object, the publisher's and the subscriber's version at which their contents were equal.
 type Verified = HashMap<u32, (i64, i64)>;
@@ -133,7 +133,12 @@ pub(super) async fn copy(view: &View, link: &Link, session: Session, database: &
     Ok(())
 }
 
-async fn copy_batch(link: &Link, session: &Session, database: &str, oids: &[u32]) -> Result<Verified> {
+pub(crate) async fn copy_batch(
+    link: &Link,
+    session: &Session,
+    database: &str,
+    oids: &[u32],
+) -> Result<Verified> {
     let by_oid = |objects: Vec<LargeObject>| objects.into_iter().map(|object| (object.oid, object));
     let mut own: HashMap<u32, LargeObject> = by_oid(large_objects::describe(session, oids).await?).collect();
     let digest = |oid: &u32| own.get(oid).map(|object| object.digest.clone()).unwrap_or_default();

@@ -22,6 +22,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Handover;
 
 pub use background::Background;
+pub(crate) use large_objects::{BATCH_OBJECTS, copy_batch as copy_large_objects};
 pub(crate) use primary::Link;
 pub(super) use primary::Primary;
 

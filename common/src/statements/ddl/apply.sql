@@ -114,6 +114,8 @@ BEGIN
   PERFORM set_config('pgleap.keep_readers', CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
     set_config('pgleap.search_path', coalesce(NEW.settings ->> 'search_path', ''), true);
   NEW.outcome := 'done';
+  -- No agent builds indexes in the background yet.
+  IF NEW.tag = 'CREATE INDEX' AND {schema}.is_seeding() THEN NEW.facts := NEW.facts - 'later'; END IF;
   PERFORM {schema}.before_replay(NEW.facts);
   IF NEW.tag = 'DEFINITION' THEN
     PERFORM {schema}.receive_definition(NEW.facts);

@@ -93,7 +93,7 @@ END $$;
 -- The comment that the present COMMENT statement has set.
 CREATE FUNCTION {schema}.changed_comment() RETURNS jsonb LANGUAGE plpgsql AS $$
 BEGIN
-  RETURN (SELECT jsonb_object_agg({schema}.key(c.classid, c.objid, c.objsubid) || ': comment', coalesce(md5(d.description), ''))
+  RETURN (SELECT jsonb_object_agg({schema}.key(c.classid, c.objid, c.objsubid) || ': comment', coalesce({schema}.digest(d.description), ''))
     FROM pg_event_trigger_ddl_commands() c LEFT JOIN pg_description d ON (d.objoid, d.classoid, d.objsubid) = (c.objid, c.classid, c.objsubid)
     WHERE c.command_tag = 'COMMENT');
 END $$;
@@ -111,6 +111,11 @@ BEGIN
     ARRAY(SELECT DISTINCT refobjid::regclass::text COLLATE "C" FROM pg_depend
       WHERE classid = class AND objid = id AND refclassid = 'pg_class'::regclass AND refobjid <> of_relation ORDER BY 1));
 END $$;
+
+-- The same in every encoding.
+CREATE FUNCTION {schema}.digest(value text) RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT md5(convert_to(value, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name))
+$$;
 
 -- MAINTAIN exists from version 17 on, where it is part of ALL.
 CREATE FUNCTION {schema}.privileges(acl aclitem[]) RETURNS text LANGUAGE plpgsql STABLE AS $$
@@ -190,7 +195,7 @@ BEGIN
     RETURN QUERY SELECT * FROM {schema}.describe_relation(id, object);
   WHEN 'pg_proc'::regclass THEN
     RETURN QUERY SELECT object || p.aspect, p.state, xmin, cmin, NULL FROM pg_proc, LATERAL (VALUES
-      (': properties', concat_ws(' ', md5(prosrc), prorettype::regtype, proretset, proargnames, proargmodes, provolatile, proisstrict, prosecdef,
+      (': properties', concat_ws(' ', {schema}.digest(prosrc), prorettype::regtype, proretset, proargnames, proargmodes, provolatile, proisstrict, prosecdef,
         proleakproof, proparallel, procost, proconfig)),
       (': privileges', {schema}.privileges(coalesce(proacl, acldefault('f', proowner))))) AS p(aspect, state) WHERE oid = id;
   WHEN 'pg_type'::regclass THEN

@@ -62,7 +62,7 @@ DECLARE
 BEGIN
   DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
   INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', '0/0' FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND NOT {schema}.is_stale(t);
+  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND t NOT IN (SELECT relation FROM {schema}.tasks() WHERE step IN ('stale', 'unloaded'));
 END $$;
 
 -- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.

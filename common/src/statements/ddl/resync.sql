@@ -7,6 +7,8 @@
 --             copying    A table synchronization worker copies its rows. Then its definition is needed again.
 --             comparing  The agent has to compare its rows.
 --             abandoned  The slot of a copy that was stopped has to be dropped.
+--             unloaded   During the initial copy: the table's changes are skipped, and the agent has to copy its rows.
+--             loaded     The agent has copied them, and the apply worker has yet to reach their snapshot.
 --   COMPARE   comparing  A statement has rewritten the table, and the agent has to compare its rows.
 --
 -- The `token` changes with each step, so that late answers are ignored.
@@ -23,6 +25,13 @@ END $$;
 CREATE FUNCTION {schema}.is_stale(of_table oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN EXISTS (SELECT FROM {schema}.tasks() WHERE relation = of_table AND step = 'stale');
+END $$;
+
+-- Whether the initial copy is in progress. agent/src/copy/target.sql has its functions.
+CREATE FUNCTION {schema}.is_seeding() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  IF to_regnamespace('{copy}') IS NULL THEN RETURN false; END IF;
+  RETURN (SELECT nspowner = 10 FROM pg_namespace WHERE oid = to_regnamespace('{copy}'));
 END $$;
 
 -- Whether a table other than these may lack rows or keys.
@@ -126,6 +135,7 @@ END $$;
 -- PostgreSQL refuses to drop a table that is being copied.
 CREATE FUNCTION {schema}.before_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  IF {schema}.is_seeding() THEN PERFORM {copy}.before_replay(facts); END IF;
   PERFORM {schema}.make_stale(t.relation) FROM {schema}.tasks() AS t
   WHERE CASE t.step WHEN 'copying' THEN before_replay.facts -> 'dropped' ? {schema}.key('pg_class'::regclass, t.relation) END;
 END $$;
@@ -134,6 +144,7 @@ END $$;
 -- table that the replay has altered starts again.
 CREATE FUNCTION {schema}.after_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  IF {schema}.is_seeding() THEN PERFORM {copy}.after_replay(facts); END IF;
   PERFORM {schema}.set_task(id, 'COMPARE', 'comparing') FROM jsonb_array_elements(coalesce(facts -> 'empty', facts -> 'rewritten')) AS name, {schema}.relation(name) AS id
   WHERE id IS NOT NULL AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.relation = id.id AND t.tag = 'RESYNC');
   IF NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step IN ('stale', 'copying')) THEN RETURN; END IF;
@@ -184,6 +195,10 @@ BEGIN
     PERFORM {schema}.make_stale(t) FROM unnest(ids) AS t WHERE NOT {schema}.is_stale(t);
     PERFORM {schema}.establish(answer -> 'definitions', true);
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
+    IF {schema}.is_seeding() THEN
+      PERFORM {copy}.copy_again(ids, answer -> 'definitions');
+      RETURN;
+    END IF;
     PERFORM {schema}.set_task(t, 'RESYNC', 'copying', jsonb_build_object('failures', {schema}.copy_failures())) FROM unnest(ids) AS t;
     PERFORM {schema}.track(ids), {schema}.add_equality(ids);
     PERFORM {schema}.quote_in_copies(true) FROM jsonb_array_elements_text(answer -> 'keywords') AS word WHERE quote_ident(word) = word LIMIT 1;
@@ -252,7 +267,7 @@ BEGIN
   IF NOT {schema}.is_subscriber() OR NOT EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN; END IF;
   PERFORM {schema}.supervise_copies();
   FOR task IN SELECT t.*, d.outcome, {schema}.names(ARRAY[t.relation]) -> 0 AS name FROM {schema}.tasks() AS t JOIN {schema}.ddl d USING (id)
-      ORDER BY t.step <> 'abandoned', d.at LOOP
+      WHERE t.step NOT IN ('unloaded', 'loaded') ORDER BY t.step <> 'abandoned', d.at LOOP
     token := task.facts ->> 'token';
     of_table := concat_ws('.', task.name ->> 0, task.name ->> 1);
     action := 'wait';
@@ -282,7 +297,7 @@ BEGIN
       argument := 'waiting for its parent or its partitions';
     ELSE
       action := 'ask';
-      argument := jsonb_build_object('token', token, 'name', task.name, 'step', task.step, 'slots', {schema}.sync_slot('%'),
+      argument := jsonb_build_object('token', token, 'name', task.name, 'step', task.step, 'seeding', {schema}.is_seeding(), 'slots', {schema}.sync_slot('%'),
         'unpopulated', {schema}.names(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm' AND NOT relispopulated)),
         'last', NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.is_pending AND (t.step = 'stale' OR {schema}.is_copying(t.relation))));
     END IF;

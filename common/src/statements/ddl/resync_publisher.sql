@@ -90,7 +90,8 @@ BEGIN
     family := {schema}.logged({schema}.with_descendants(root));
     IF request ->> 'step' = 'stale' THEN
       -- The apply worker notices that a table is no longer ready only when the publisher describes it again.
-      PERFORM {schema}.allow_copy(family), {schema}.invalidate(family);
+      PERFORM {schema}.allow_copy(family) WHERE request -> 'seeding' IS DISTINCT FROM 'true';
+      PERFORM {schema}.invalidate(family);
     ELSIF request -> 'last' = 'true' THEN
       PERFORM {schema}.disallow_copies();
     END IF;

@@ -96,7 +96,7 @@ END $$;
 -- A statement may name a role before the agent has created or renamed it. Roles that are older than the operation have
 -- the same OID on both clusters. Any other role gets a placeholder, which the agent completes.
 CREATE FUNCTION {schema}.have_role(role text, id oid DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE former name := (SELECT rolname FROM pg_authid WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid);
+DECLARE former name := (SELECT rolname FROM pg_authid WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND NOT starts_with(rolname, {schema_name}));
 BEGIN
   IF EXISTS (SELECT FROM pg_authid WHERE rolname = role::name) THEN RETURN; END IF;
   BEGIN

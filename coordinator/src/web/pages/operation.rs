@@ -140,6 +140,7 @@ fn step(step: &StepStatus) -> Markup {
                 " " (format::amount(progress.done, progress.total, &progress.unit)) " " (progress.message)
             }
             @if step.remaining_seconds >= 0.0 { ", about " (format::seconds(step.remaining_seconds)) " left" }
+            @if let Some(progress) = &step.progress { (lines(&progress.details)) }
         }
     }
 }

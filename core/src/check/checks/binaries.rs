@@ -2,10 +2,11 @@
 
 use pgleap_proto::agent::NodeFacts;
 
-use super::{Check, Problem, Verdict, View, few, installations};
+use super::{Check, Method, Problem, Verdict, View, few, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "binaries",
+    methods: Method::ALL,
     verifies: "The PostgreSQL binaries and rsync are installed on the hosts that need them.",
     why: "A missing binary would stop the upgrade midway.",
     hint: "Install the missing package, or correct bin_dir or old_bin_dir in the fleet file.",
@@ -42,7 +43,7 @@ fn run(view: &View<'_>) -> Verdict {
         }
         problems.extend(missing_waldump(node.node, &node.spec.host));
         let rsync = view.host(&node.spec.host).map(|host| host.rsync_version.is_empty());
-        if rsync == Some(true) && view.new.len() > 1 && !view.cluster.is_move() {
+        if rsync == Some(true) && view.new.len() > 1 && view.cluster.has_separate_seed() {
             problems.push(Problem::error(
                 format!("host {}", node.spec.host),
                 "rsync is not installed, but is required to relink the standbys",

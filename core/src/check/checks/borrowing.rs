@@ -2,12 +2,13 @@
 
 use pgleap_common::units::count;
 
-use super::{Check, Problem, Verdict, View, setting};
+use super::{Check, Method, Problem, Verdict, View, setting};
 use crate::check::NewView;
 use crate::fleet::stages;
 
 pub(super) const CHECK: Check = Check {
     name: "borrowing",
+    methods: Method::ALL,
     verifies: "The members to borrow are standbys, their agents control their Patroni, and commits keep the standbys that they require.",
     why: "A borrowed member leaves the old cluster, and the new cluster gets its other standbys only after the switchover.",
     hint: "Review the stages with \"pgleap plan\", and take a backup first. To avoid a stage without a standby, borrow two of four members.",

@@ -3,10 +3,11 @@
 use pgleap_common::units::count;
 use pgleap_proto::agent::DatabaseFacts;
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "databases",
+    methods: Method::ALL,
     verifies: "Every database accepts connections and can be upgraded and replicated.",
     why: "pg_upgrade upgrades all databases or none, and every database that clients can write to must be replicated.",
     hint: "Allow connections to the database, or rename, create or drop it, as the finding says.",
@@ -20,7 +21,7 @@ fn run(view: &View<'_>) -> Verdict {
         let subject = format!("database \"{}\"", db.name);
         if db.name == "template0" {
             // pg_upgrade refuses this: check.c, check_is_install_user and check_for_connection_status.
-            if db.allow_connections && !view.cluster.is_move() {
+            if db.allow_connections && view.cluster.has_separate_seed() {
                 problems.push(Problem::error(
                     subject,
                     "the database allows connections, which pg_upgrade rejects",
@@ -30,7 +31,7 @@ fn run(view: &View<'_>) -> Verdict {
         } else if !db.allow_connections {
             problems.push(Problem::error(
                 subject,
-                if view.cluster.is_move() {
+                if !view.cluster.has_separate_seed() {
                     "the database does not allow connections, so it cannot be replicated"
                 } else {
                     "the database does not allow connections, so pg_upgrade rejects the whole cluster"

@@ -2,11 +2,12 @@
 
 use pgleap_proto::agent::DirectoryFacts;
 
-use super::{Check, Fills, Problem, Verdict, View, new_directories, seed_key};
+use super::{Check, Fills, Method, Problem, Verdict, View, new_directories, seed_key};
 use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "directories",
+    methods: Method::ALL,
     verifies: "The directories of the new nodes are empty or absent, writable, and below the agent's roots.",
     why: "pgleap never overwrites files that it did not create, and an agent modifies only directories below its roots.",
     hint: "Specify an empty directory, correct its owner, or add its parent to \"roots\" in agent.toml.",
@@ -59,7 +60,7 @@ fn run(view: &View<'_>) -> Verdict {
 
 /// The key of the configuration that a node begins with.
 fn seed_config_key(view: &View<'_>) -> &'static str {
-    if view.cluster.is_move() { "config_file" } else { "seed_config_file" }
+    if !view.cluster.has_separate_seed() { "config_file" } else { "seed_config_file" }
 }
 
 /// Why the agent cannot write into a directory.

@@ -1,9 +1,10 @@
 //! Event triggers.
 
-use super::{Check, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "event-triggers",
+    methods: Method::ALL,
     verifies: "The databases have no event triggers that could reject pgleap's DDL.",
     why: "Event triggers also fire for pgleap's publications and subscriptions. One that fails or forbids DDL stops the upgrade.",
     hint: "Make sure that they allow the superuser to run CREATE PUBLICATION, CREATE SUBSCRIPTION and ALTER EXTENSION.",

@@ -1,9 +1,10 @@
 //! Seed and new data directory of a node are on one file system.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "file-systems",
+    methods: &[Method::Upgrade],
     verifies: "The seed_dir and data_dir of each new node are on the same file system.",
     why: "pg_upgrade --link creates hard links between the two data directories, and hard links cannot cross file systems.",
     hint: "Put both directories on the same file system.",

@@ -6,12 +6,13 @@ use std::path::Path;
 
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Problem, Verdict, View, few, setting};
+use super::{Check, Method, Problem, Verdict, View, few, setting};
 use crate::check::facts::Facts;
 use crate::fleet::ClusterSpec;
 
 pub(super) const CHECK: Check = Check {
     name: "files",
+    methods: Method::ALL,
     verifies: "Every new host has the TLS, configuration and text search files that are located outside the data directory.",
     why: "A server does not start without its certificate, and queries fail if a text search dictionary file is missing. A base backup copies only the data directory.",
     hint: "Copy the files to the new hosts, and make them readable for the PostgreSQL user.",

@@ -1,11 +1,12 @@
 //! Large objects.
 
-use super::{Check, Problem, Verdict, View, databases};
+use super::{Check, Method, Problem, Verdict, View, databases};
 use pgleap_common::units::count;
 use pgleap_proto::agent::DatabaseFacts;
 
 pub(super) const CHECK: Check = Check {
     name: "large-objects",
+    methods: Method::ALL,
     verifies: "The large objects can be copied.",
     why: "Logical replication does not replicate large objects. pgleap copies up to 100,000 objects and 1 GB in each database.",
     hint: "Prevent applications from writing large objects until the switchover, or move the data to bytea columns.",

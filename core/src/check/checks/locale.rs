@@ -2,10 +2,11 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "locale",
+    methods: &[Method::Upgrade],
     verifies: "The new version supports the encoding and locale provider of every database.",
     why: "pg_upgrade requires the same encoding, locale provider and locale for template0 on both clusters, so initdb of the new version must support them.",
     hint: "Choose a version that supports them, or dump the database and restore it with another encoding.",

@@ -2,10 +2,11 @@
 //! its fix. The other majors released on that date are assumed to have it too.
 
 use super::super::releases::{is_before, shown};
-use super::{Check, Problem, Verdict, View, databases, few};
+use super::{Check, Method, Problem, Verdict, View, databases, few};
 
 pub(super) const CHECK: Check = Check {
     name: "minor-faults",
+    methods: Method::ALL,
     verifies: "The old minor release has no known bugs that affect this upgrade method.",
     why: "The new cluster is a physical copy that replicates by logical decoding. It inherits corrupted indexes, and relies on code of the old version that the cluster may never have used.",
     hint: "Update the old cluster to a minor release with the fix, or apply the workaround that the finding shows.",

@@ -5,6 +5,7 @@ use pgleap_proto::agent::{Complaint, DatabaseFacts, DirectoryFacts, NodeFacts, S
 
 use super::evaluate::{Check, Problem, Verdict, few};
 use super::facts::{NewView, View, replicated};
+use crate::fleet::Method;
 
 mod adoption;
 mod agents;
@@ -18,6 +19,8 @@ mod checksums;
 mod collations;
 mod column_types;
 mod connections;
+mod conversion;
+mod copy_forecast;
 mod databases;
 mod dependents;
 mod direct_clients;
@@ -160,11 +163,9 @@ pub static TABLE: &[Check] = &[
     checksums::CHECK,
     locale::CHECK,
     collations::CHECK,
+    conversion::CHECK,
+    copy_forecast::CHECK,
 ];
-
-/// Checks that matter only to pg_upgrade. A move does not use it.
-pub(super) static OF_PG_UPGRADE: &[&str] =
-    &["attribute-options", "install-user", "file-systems", "column-types", "pg-upgrade", "locale"];
 
 /// The value of a server's setting. Empty if the server does not have it.
 fn setting<'s>(server: &'s ServerFacts, name: &str) -> &'s str {
@@ -233,13 +234,13 @@ enum Fills {
 
 /// The fleet file's name for the directory of a seed.
 fn seed_key(view: &View<'_>) -> &'static str {
-    if view.cluster.is_move() { "data_dir" } else { "seed_dir" }
+    if !view.cluster.has_separate_seed() { "data_dir" } else { "seed_dir" }
 }
 
 /// The seed and the new node itself, each with the fleet file's name for its directory of programs. A move
 /// has only one of them.
 fn installations<'a>(view: &View<'a>, node: &NewView<'a>) -> Vec<(&'a NodeFacts, &'static str)> {
-    let seed = node.seed.filter(|_| !view.cluster.is_move()).map(|facts| (facts, "old_bin_dir"));
+    let seed = node.seed.filter(|_| view.cluster.has_separate_seed()).map(|facts| (facts, "old_bin_dir"));
     seed.into_iter().chain(node.node.map(|facts| (facts, "bin_dir"))).collect()
 }
 
@@ -250,8 +251,9 @@ fn new_directories<'a>(view: &View<'a>) -> Vec<(&'a str, Fills, &'a DirectoryFac
     for node in view.new.iter().chain(&view.later) {
         let name = node.spec.name.as_str();
         let directory = |facts: Option<&'a NodeFacts>| facts.and_then(|facts| facts.data_dir.as_ref());
-        found.extend(directory(node.seed).map(|d| (name, Fills::Seed, d)));
-        let itself = directory(node.node).filter(|_| !view.cluster.is_move());
+        let first = if view.cluster.method() == Method::Copy { Fills::New } else { Fills::Seed };
+        found.extend(directory(node.seed).map(|d| (name, first, d)));
+        let itself = directory(node.node).filter(|_| view.cluster.has_separate_seed());
         found.extend(itself.map(|d| (name, Fills::New, d)));
         let tablespaces = node.seed.into_iter().flat_map(|facts| &facts.tablespace_dirs);
         found.extend(tablespaces.map(|d| (name, Fills::Tablespace, d)));

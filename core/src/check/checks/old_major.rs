@@ -3,10 +3,11 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::super::releases::shown;
-use super::{Check, Problem, Verdict, View, databases, few, number};
+use super::{Check, Method, Problem, Verdict, View, databases, few, number};
 
 pub(super) const CHECK: Check = Check {
     name: "old-major",
+    methods: Method::ALL,
     verifies: "The old major version supports everything that an operation uses.",
     why: "PostgreSQL 11 and 12 can be upgraded, but lack some features that make an operation faster or safer.",
     hint: "Read each finding, and decide whether the limit is acceptable.",

@@ -4,10 +4,11 @@ use pgleap_common::quote::ident;
 use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::traffic::Consumer;
 
-use super::{Check, Problem, Verdict, View, few};
+use super::{Check, Method, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "other-replication",
+    methods: Method::ALL,
     verifies: "The consumers of other logical slots can keep running.",
     why: "A publication FOR ALL TABLES also publishes pgleap's tables, and a subscriber that lacks them stops. At a switchover, each consumer has to confirm its position and reconnect.",
     hint: "Follow the hint of each finding.",

@@ -1,9 +1,10 @@
 //! The old primary has no prepared transaction.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "prepared-transactions",
+    methods: Method::ALL,
     verifies: "The old primary has no prepared transactions.",
     why: "A prepared transaction prevents slots from becoming consistent. One that spans their creation blocks replication until it is rolled back on the new primary.",
     hint: "Run COMMIT PREPARED or ROLLBACK PREPARED.",

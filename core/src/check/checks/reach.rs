@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use pgleap_common::quote::ident;
 use pgleap_proto::agent::ReachFacts;
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "reach",
+    methods: Method::ALL,
     verifies: "The new hosts can connect to the old nodes, and the address of the new primary is reachable.",
     why: "Base backups, streaming replication and subscriptions connect from the new hosts to the old nodes with the replication login.",
     hint: "Check that the replication role exists, and check pg_hba.conf, the password file, sslmode and the firewall.",

@@ -1,9 +1,10 @@
 //! What works differently while an operation is in progress, because PostgreSQL leaves no other way.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "restrictions",
+    methods: Method::ALL,
     verifies: "Dumps and statements on whole databases work as usual during the operation.",
     why: "Until the operation ends, every database has a replication slot, open sessions, and schemas and event triggers of pgleap.",
     hint: "Adapt the jobs that are affected, as docs/neighbors.md describes.",

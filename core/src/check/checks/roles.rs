@@ -1,10 +1,11 @@
 //! Exactly one old node is the primary, and every other one is a healthy physical standby of it.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "roles",
+    methods: Method::ALL,
     verifies: "Exactly one old node is the primary, and all others are its streaming standbys.",
     why: "Publications and slots are created on the primary, and the new cluster must be cloned from a standby of that primary.",
     hint: "Start or repair the node, or correct its entry in the fleet file.",

@@ -2,10 +2,11 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
-use super::{Check, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "row-security",
+    methods: Method::ALL,
     verifies: "No table forces row-level security on its owner, if the new version is 16 or later.",
     why: "Since PostgreSQL 16, a subscription writes to a table as its owner, and fails permanently if FORCE ROW LEVEL SECURITY applies to that owner.",
     hint: "Until the upgrade is finished, use NO FORCE ROW LEVEL SECURITY, or give the owner BYPASSRLS.",

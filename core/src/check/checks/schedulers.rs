@@ -3,10 +3,11 @@
 
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Problem, Verdict, View, setting};
+use super::{Check, Method, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "schedulers",
+    methods: Method::ALL,
     verifies: "No job scheduler inside the server can write to the subscriber.",
     why: "A fence does not block a scheduler that runs inside the server. Jobs must run only on the cluster that accepts writes.",
     hint: "Disable the scheduler as the finding says.",

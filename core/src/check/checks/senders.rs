@@ -1,11 +1,12 @@
 //! Enough WAL senders are free for subscriptions, base backups and standbys.
 
-use super::{Check, Problem, Verdict, View, databases, number};
+use super::{Check, Method, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
 use pgleap_common::units::count;
 
 pub(super) const CHECK: Check = Check {
     name: "senders",
+    methods: Method::ALL,
     verifies: "Enough WAL senders are available.",
     why: "Each subscription permanently occupies a WAL sender of the old primary, and a base backup needs two on its source.",
     hint: "Increase max_wal_senders, on the standbys first. This requires a restart.",

@@ -1,9 +1,10 @@
 //! The number of sequences, which a switchover copies.
 
-use super::{Check, Problem, Verdict, View, counted_in_databases};
+use super::{Check, Method, Problem, Verdict, View, counted_in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "sequences",
+    methods: Method::ALL,
     verifies: "No database has so many sequences that the switchover takes noticeably longer.",
     why: "Logical replication does not replicate sequences. They are copied one by one while clients wait during the switchover.",
     hint: "Drop unused sequences, or plan for a longer pause.",

@@ -1,12 +1,13 @@
 //! Enough replication slots are free: logical ones on the old primary, and physical ones on every node from
 //! which new nodes stream.
 
-use super::{Check, Problem, Verdict, View, databases, number};
+use super::{Check, Method, Problem, Verdict, View, databases, number};
 use crate::check::OldView;
 use pgleap_common::units::count;
 
 pub(super) const CHECK: Check = Check {
     name: "slots",
+    methods: Method::ALL,
     verifies: "Enough replication slots are available.",
     why: "Every database needs a logical slot on the old primary, and every new node needs a physical slot on its upstream node.",
     hint: "Increase max_replication_slots, which requires a restart, or drop unused slots.",

@@ -1,9 +1,10 @@
 //! Subscriptions that the old cluster itself has.
 
-use super::{Check, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "subscriptions",
+    methods: Method::ALL,
     verifies: "The old cluster has no subscriptions of its own.",
     why: "A switchover moves each subscription to the other cluster, so its publisher has to accept connections from both.",
     hint: "Allow the new hosts to connect to the publishers, and give them any password files and certificates that the connection strings name.",

@@ -1,9 +1,10 @@
 //! Tablespaces can be copied to the new hosts.
 
-use super::{Check, Problem, Verdict, View};
+use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "tablespaces",
+    methods: Method::ALL,
     verifies: "Every tablespace has a usable location on each new host.",
     why: "A base backup writes each tablespace to its mapped directory, or else to the same path as on the old node.",
     hint: "Correct \"tablespaces\" of the new node in the fleet file. Move tablespaces out of the data directory.",

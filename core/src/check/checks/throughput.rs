@@ -3,10 +3,11 @@
 use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::units::bytes;
 
-use super::{Check, Problem, Verdict, View, databases, few, in_databases, number};
+use super::{Check, Method, Problem, Verdict, View, databases, few, in_databases, number};
 
 pub(super) const CHECK: Check = Check {
     name: "throughput",
+    methods: Method::ALL,
     verifies: "Replication is likely to keep up with the writes.",
     why: "One worker applies the changes of a database. If it cannot keep up, the operation never becomes ready for switchover.",
     hint: "Run \"pgleap rehearse\" at a busy time to measure the apply rate.",

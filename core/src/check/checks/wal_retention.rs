@@ -1,10 +1,11 @@
 //! The slots retain their WAL until the subscriber has it, and something drops them before they fill the disk.
 //! pgleap's WAL guard does the latter based on free space, so no server setting has to.
 
-use super::{Check, Problem, Verdict, View, number};
+use super::{Check, Method, Problem, Verdict, View, number};
 
 pub(super) const CHECK: Check = Check {
     name: "wal-retention",
+    methods: Method::ALL,
     verifies: "No setting invalidates pgleap's slots, and something prevents them from filling the disk.",
     why: "If a slot loses its WAL or is invalidated, the upgrade must start over.",
     hint: "Increase max_slot_wal_keep_size, set idle_replication_slot_timeout to 0, and keep release_free above 0.",

@@ -1,10 +1,11 @@
 //! Reverse replication has the workers, origins, slots and senders that it needs, on the old primary and on
 //! the new one.
 
-use super::{Check, Problem, Verdict, View, databases, number};
+use super::{Check, Method, Problem, Verdict, View, databases, number};
 
 pub(super) const CHECK: Check = Check {
     name: "way-back",
+    methods: Method::ALL,
     verifies: "Both primaries have enough workers, origins, slots and WAL senders for reverse replication.",
     why: "After the switchover, the old cluster replicates each database from the new one, so that a rollback is possible.",
     hint: "Increase the reported setting on the old nodes. This requires a restart.",

@@ -31,7 +31,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         }
         for (n, node) in cluster.new.nodes.iter().enumerate() {
             let path = new_path(c, n);
-            if !cluster.is_move() && node.replace.is_none() {
+            if cluster.has_separate_seed() && node.replace.is_none() {
                 claim(
                     &node.host,
                     &node.seed_dir,

@@ -1,6 +1,7 @@
 //! Rules that relate the keys of a fleet file to each other, one rule in each file.
 
 mod borrowing;
+mod copy;
 mod directories;
 mod endpoints;
 mod environment;
@@ -19,9 +20,10 @@ use super::spec::FleetSpec;
 pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
 /// All rules, with those whose faults matter most first.
-const RULES: [fn(&FleetSpec, &Reader<'_>); 12] = [
+const RULES: [fn(&FleetSpec, &Reader<'_>); 13] = [
     names::apply,
     hosts::apply,
+    copy::apply,
     versions::apply,
     paths::apply,
     directories::apply,

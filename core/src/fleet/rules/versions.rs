@@ -23,7 +23,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let message = format!("additional streams require PostgreSQL 13 or later, not {old}");
             reader.fault(&format!("cluster[{c}].options.streams"), message, "Remove the key.");
         }
-        if cluster.is_move() {
+        if !cluster.has_separate_seed() {
             check_move(c, cluster, reader);
             continue;
         }

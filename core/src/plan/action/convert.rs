@@ -44,7 +44,8 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Actio
         timeout_ms: draft.cluster.options.slot_timeout_ms,
         // PostgreSQL before 17 has no failover slots.
         failover: PgVersion(draft.cluster.old.version).has(Feature::FailoverSlots),
-        trailing_slots: !draft.cluster.new_replicas().is_empty(),
+        // They would retain the WAL of a whole logical copy.
+        trailing_slots: draft.cluster.copy.is_none() && !draft.cluster.new_replicas().is_empty(),
     }))
 }
 

@@ -16,6 +16,7 @@ pub(in crate::plan) fn subscribe(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         slots: draft.slots.clone(),
         target_lsn: 0,
         failover: None,
+        resumes: draft.cluster.copy.is_some(),
         streams: draft.cluster.options.streams,
     }))
 }

@@ -38,6 +38,7 @@ pub(in crate::plan) fn reverse_subscribe(draft: &Draft<'_>, node: &NewNodeSpec) 
         slots: draft.reverse_slots.clone(),
         target_lsn: 0,
         failover: None,
+        resumes: false,
         streams: draft.cluster.options.streams,
     }))
 }

@@ -104,9 +104,9 @@ pub(in crate::plan) fn clone_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         slot: draft.permanent_slot(node),
         // initdb chooses the system identifier, so the plan does not know it. 0 means "do not compare".
         system_identifier: 0,
-        only_if_unverified: true,
+        only_if_unverified: draft.cluster.has_separate_seed(),
         verified: false,
-        replace: true,
+        replace: draft.cluster.has_separate_seed(),
         neighbor: None,
         upstream_data_dir: draft.leader_node().data_dir,
     }))
@@ -169,7 +169,12 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
 pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::Analyze(Analyze {
         node: Some(draft.cluster.served_node(node)),
-        old_major: draft.cluster.old.version,
+        // One pass suffices, as in a move.
+        old_major: if draft.cluster.copy.is_some() {
+            draft.cluster.new.version
+        } else {
+            draft.cluster.old.version
+        },
         jobs: draft.jobs,
     }))
 }

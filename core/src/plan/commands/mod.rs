@@ -5,6 +5,7 @@
 
 pub(super) mod check;
 pub(super) mod convert;
+pub(super) mod copy;
 pub(super) mod replicate;
 pub(super) mod route;
 pub(super) mod same_host;

@@ -4,6 +4,7 @@ use super::After::Leader as OfLeader;
 use super::Each::Leader;
 use super::Phase::{Replicate, Upgrade};
 use super::{At, Row};
+use crate::fleet::Method;
 use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
@@ -20,7 +21,7 @@ pub(super) static ROWS: &[Row] = &[
         // Do not wait for start_replica: recloning a standby takes hours, while the old cluster retains WAL.
         after: &[OfLeader(Upgrade, "analyze"), OfLeader(Upgrade, "create_marker")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::subscribe),
         commands: Builder::New(commands::replicate::subscribe),
     },
@@ -34,7 +35,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[OfLeader(Replicate, "subscribe")],
         finish: Finish::Keep,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::enable_subscriptions),
         commands: Builder::New(commands::replicate::enable),
     },
@@ -50,7 +51,7 @@ pub(super) static ROWS: &[Row] = &[
         ),
         after: &[OfLeader(Replicate, "enable_subscriptions")],
         finish: Finish::Keep,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::catch_up),
         commands: Builder::New(commands::replicate::catch_up),
     },
@@ -64,7 +65,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: Some("differing chunks to match once replication has caught up"),
         after: &[OfLeader(Replicate, "catch_up")],
         finish: Finish::Keep,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::validate),
         commands: Builder::New(commands::replicate::validate),
     },

@@ -2,6 +2,7 @@
 
 use super::Phase::Retire;
 use super::{At, Each, Row};
+use crate::fleet::Method;
 use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
@@ -17,7 +18,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[],
         finish: Finish::StopOld,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::Old(action::retire_old),
         commands: Builder::Old(commands::route::retire_old),
     },
@@ -31,7 +32,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[],
         finish: Finish::StopNew,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::retire_new),
         commands: Builder::New(commands::route::retire_new),
     },
@@ -45,7 +46,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: Some("Patroni to clone {node}"),
         after: &[],
         finish: Finish::Convert,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::convert_member),
         commands: Builder::New(commands::same_host::convert_member),
     },
@@ -59,7 +60,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[],
         finish: Finish::RemoveOld,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::remove_old),
         commands: Builder::New(commands::same_host::remove_old),
     },
@@ -73,7 +74,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[],
         finish: Finish::TakePort,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::take_port),
         commands: Builder::New(commands::same_host::take_port),
     },

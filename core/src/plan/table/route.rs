@@ -4,6 +4,7 @@ use super::After::{All, Leader as OfLeader};
 use super::Each::Leader;
 use super::Phase::{Replicate, Route, Upgrade};
 use super::{At, Each, Row};
+use crate::fleet::Method;
 use crate::plan::subject::Builder;
 use crate::plan::types::Finish;
 use crate::plan::{action, commands};
@@ -23,7 +24,7 @@ pub(super) static ROWS: &[Row] = &[
         ),
         after: &[OfLeader(Replicate, "validate")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::reverse_publish),
         commands: Builder::New(commands::route::publish),
     },
@@ -37,7 +38,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: Some("transactions on {node} that are older than the slots, up to slot_timeout"),
         after: &[OfLeader(Route, "publish")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::reverse_slots),
         commands: Builder::New(commands::route::create_slots),
     },
@@ -51,7 +52,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[OfLeader(Route, "create_slots")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::reverse_subscribe),
         commands: Builder::New(commands::route::subscribe),
     },
@@ -65,7 +66,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[OfLeader(Route, "subscribe")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::Old(action::monitor_old),
         commands: Builder::Old(commands::route::monitor_old),
     },
@@ -83,7 +84,7 @@ pub(super) static ROWS: &[Row] = &[
             All(Upgrade, "drop_physical_slot"),
         ],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::New(action::monitor_new),
         commands: Builder::New(commands::route::monitor_new),
     },
@@ -97,7 +98,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::Pooler(action::stage_pooler),
         commands: Builder::Pooler(commands::route::stage_pooler),
     },
@@ -111,7 +112,7 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: None,
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
-        in_moves: true,
+        methods: Method::ALL,
         action: Builder::Balancer(action::stage_balancer),
         commands: Builder::Balancer(commands::route::stage_balancer),
     },

@@ -11,8 +11,8 @@ fn the_documentation_is_the_table() {
          To regenerate it, run `PGLEAP_UPDATE_GOLDEN=1 cargo test -p pgleap-core the_documentation`.\n\n\
          A step starts as soon as all steps under *depends on* are done, so standbys are processed in parallel.\n\
          `cancel` undoes every started step in reverse order. An empty *undo* means that there is nothing to undo.\n\
-         `finish` undoes only the steps that are needed while both clusters exist. A *move* keeps the major version\n\
-         and skips some steps; a step that depends on a skipped one inherits its dependencies.\n\n\
+         `finish` undoes only the steps that are needed while both clusters exist. A *move* and a [*copy*](copy.md)\n\
+         skip some steps; a step that depends on a skipped one inherits its dependencies.\n\n\
          The [runbook](runbook.md#a-step-failed) lists the errors of each step and the checks that detect them in advance.\n",
     );
     let mut phase = None;
@@ -24,7 +24,7 @@ fn the_documentation_is_the_table() {
                 names => format!("These checks run again before the phase starts: {}.\n\n", names.join(", ")),
             };
             text.push_str(&format!(
-                "\n## {}\n\n{again}| step | for | runs on | action | depends on | may wait for | undo | undone by `finish` | in a move |\n\
+                "\n## {}\n\n{again}| step | for | runs on | action | depends on | may wait for | undo | undone by `finish` | methods |\n\
                  | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
                 row.phase
             ));
@@ -101,7 +101,7 @@ fn the_documentation_is_the_table() {
             follows.join(", "),
             row.waits_for.map(expand).unwrap_or_default(),
             row.undo.unwrap_or_default(),
-            if row.in_moves { "yes" } else { "" },
+            format!("{:?}", row.methods).trim_matches(['[', ']']).to_lowercase(),
         ));
     }
     text.push_str(

@@ -104,6 +104,8 @@ fn acts_on(kind: &Kind) -> Option<&Node> {
         Kind::EnableChecksums(a) => &a.node,
         Kind::RemoveOld(a) => &a.node,
         Kind::TakePort(a) => &a.node,
+        Kind::CheckConversion(a) => &a.node,
+        Kind::InitCopy(a) | Kind::CopySchema(a) | Kind::CopyRows(a) => &a.node,
         Kind::CreatePhysicalSlot(a) => &a.node,
         Kind::DropPhysicalSlot(a) => &a.node,
         Kind::SeedByPatroni(a) => &a.node,

@@ -1,6 +1,7 @@
 //! Plans of a move, which keeps the major version.
 
 use super::*;
+use crate::fleet::Method;
 use crate::plan::table::{Each, Row, rows};
 
 /// A move restores, upgrades and relinks nothing, and each new node has one directory from the beginning to
@@ -33,7 +34,9 @@ fn move_does_not_use_pg_upgrade() {
     }
     // The fleet file rejects a move whose seed Patroni creates.
     let seeded = |row: &&Row| matches!(row.each, Each::LeaderByPatroni | Each::ReplicaByPatroni);
-    let left_out = rows().filter(|row| !row.in_moves && !seeded(row));
+    let left_out = rows().filter(|row| {
+        row.methods.contains(&Method::Upgrade) && !row.methods.contains(&Method::Move) && !seeded(row)
+    });
     let left_out: Vec<_> = left_out.map(|row| row.name).collect();
     let upgrades = case_of(false, 2, 3, 1);
     let upgrade = build(&upgrades.cluster, &upgrades.facts, OPERATION, TAG).unwrap();

@@ -197,6 +197,7 @@ fn every_row_generates_steps_and_the_topology_is_complete() {
             plan.steps.iter().filter(|step| kind_of(&step.id) == format!("{}.{}", row.phase, row.name));
         let expected: usize = rows()
             .filter(|other| (other.phase, other.name) == (row.phase, row.name))
+            .filter(|other| other.methods.contains(&crate::fleet::Method::Upgrade))
             .map(|other| match other.each {
                 Each::Leader | Each::Replica | Each::Balancer => 1,
                 Each::UnderPatroni | Each::LeaderToPatroni | Each::ReplicaToPatroni => 1,

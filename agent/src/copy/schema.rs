@@ -1,4 +1,4 @@
-//! Copies the schema of a new database, as of one position in the publisher's WAL.
+//! Copies the schema of a database, as of one position in the publisher's WAL.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,31 +6,39 @@ use std::time::Duration;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::SchemaReply;
+use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 
-use super::refusal;
-use crate::error::{Result, WithContext};
-use crate::globals;
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::program;
 use crate::pg::sql::{self, Session, ident};
 use crate::resync::publisher;
 use crate::wait::Wait;
+use crate::{definitions, globals};
 
 /// How long to wait for a dump during which no DDL commits.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
 /// The reply has to fit into one message.
 const MAX_BYTES: usize = 15 << 20;
 
-/// The options of `CREATE DATABASE` on version `$1`, and the comment.
-const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L TABLESPACE %I IS_TEMPLATE %s', \
-      pg_encoding_to_char(encoding), datcollate, datctype, spcname, datistemplate::text), \
+/// The locale options of `CREATE DATABASE` on version `$1`, the comment, and the other options.
+const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
+      pg_encoding_to_char(encoding), datcollate, datctype), \
     CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
       WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
-    'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), '') \
+    'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), ''), \
+    format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
     FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
       quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
 
-/// Dumps a database that has pgleap's schema `tag` and a slot, for a subscriber of version `major`.
+/// The relations that may have rows, with their sizes.
+const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relname, pg_table_size(c.oid))), '[]')::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+    WHERE CASE WHEN c.oid >= 16384 AND relkind IN ('r', 'm') AND relpersistence = 'p' THEN pg_relation_size(c.oid) > 0 END";
+
+fn refusal(message: String) -> StepError {
+    StepError::new(Code::DatabaseNotChanged, message)
+}
+
+/// Dumps a new database that has pgleap's schema `tag` and a slot, for a subscriber of version `major`.
 pub async fn dump(
     node: &Node,
     database: &str,
@@ -39,9 +47,63 @@ pub async fn dump(
 ) -> Result<SchemaReply> {
     let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
     let (session, schema) = (publisher::connect(node, database, tag).await?, ident(tag));
-    let beats = format!("SELECT FROM {schema}.marker WHERE mark <> 0");
-    if session.execute(&beats, &[]).await.with_context(context)? > 0 {
-        return Err(refusal("it is already replicated".to_owned()).context(context()));
+    let reply = without_ddl(&session, tag, || attempt(node, &session, (database, tag, major), state_dir))
+        .await
+        .with_context(context)?;
+    if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
+        return Err(refusal(format!("its definitions exceed {} MB", MAX_BYTES >> 20)).context(context()));
+    }
+    let views = format!(
+        "{}; SET pgleap.local = 'internal'; SET lock_timeout = '10s'; \
+         SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class WHERE relkind = 'm' AND relispopulated",
+        sql::PRINTED_ALIKE
+    );
+    session.batch_execute(&views).await.with_context(context).map(|()| reply)
+}
+
+/// As [`dump`], for the copy of a whole cluster. The outlines are arrays of schema, name and size.
+pub async fn dump_for_copy(
+    node: &Node,
+    database: &str,
+    (tag, major): (&str, u32),
+    state_dir: &Path,
+    is_replicated: bool,
+) -> Result<DatabaseDump> {
+    let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
+    if !is_replicated {
+        let schema = describe(node, &sql::connect(node, database).await?, (database, tag, major), state_dir)
+            .await
+            .with_context(context)?;
+        return Ok(DatabaseDump { schema: Some(schema), definitions: b"[]".into() });
+    }
+    let session = publisher::connect(node, database, tag).await?;
+    let read = || async {
+        let mut schema = attempt(node, &session, (database, tag, major), state_dir).await?;
+        schema.outlines =
+            session.query_one(SIZES, &[]).await.with_context(|| "could not measure the tables")?.get(0);
+        let definitions = Vec::from_iter(definitions::read(node, &[database.to_owned()], "").await?);
+        Ok(DatabaseDump {
+            schema: Some(schema),
+            definitions: serde_json::to_vec(&definitions).with_context(|| "could not encode it")?,
+        })
+    };
+    without_ddl(&session, tag, read).await.with_context(context)
+}
+
+/// Repeats `read` until no DDL has committed meanwhile.
+async fn without_ddl<T, F: Future<Output = Result<T>>>(
+    session: &Session,
+    tag: &str,
+    read: impl Fn() -> F,
+) -> Result<T> {
+    let (schema, context) = (ident(tag), || "could not check for DDL");
+    if session
+        .execute(&format!("SELECT FROM {schema}.marker WHERE mark <> 0"), &[])
+        .await
+        .with_context(context)?
+        > 0
+    {
+        return Err(refusal("it is already replicated".to_owned()));
     }
     let wait = Wait::of(QUIET_TIMEOUT);
     loop {
@@ -50,18 +112,12 @@ pub async fn dump(
             "SELECT {schema}.maintain(true); DELETE FROM {schema}.ddl; DELETE FROM {schema}.local_changes"
         );
         session.batch_execute(&forget).await.with_context(context)?;
-        let reply = attempt(node, &session, (database, tag, major), state_dir).await;
+        let result = read().await;
         if session.execute(&format!("SELECT FROM {schema}.ddl"), &[]).await.with_context(context)? == 0 {
-            let reply = reply.map_err(|error| error.context(context()))?;
-            let views = format!(
-                "{}; SET pgleap.local = 'internal'; SET lock_timeout = '10s'; \
-                 SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class WHERE relkind = 'm' AND relispopulated",
-                sql::PRINTED_ALIKE
-            );
-            return session.batch_execute(&views).await.with_context(context).map(|()| reply);
+            return result;
         }
         if !wait.again().await {
-            return Err(refusal("the schema keeps changing".to_owned()).context(context()));
+            return Err(refusal("the schema keeps changing".to_owned()));
         }
     }
 }
@@ -86,28 +142,42 @@ async fn attempt(
         identity::REPLACED
     );
     let tables = session.query_one(&sql, &[]).await.with_context(context)?;
-    let options = session.query_one(OPTIONS, &[&major.cast_signed()]).await.with_context(context)?;
-    let script = pg_dump(node, database, (tag, major), state_dir).await?;
-    let statements = [public_schema(node.major, major), &portable(&script), tables.get(1)].concat();
-    let reply = SchemaReply {
-        statements,
+    let reply = describe(node, session, (database, tag, major), state_dir).await?;
+    Ok(SchemaReply {
+        statements: reply.statements + tables.get::<_, &str>(1),
         lsn,
         outlines: tables.get(0),
-        options: options.get(0),
-        comment: options.get(1),
-    };
-    if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
-        return Err(refusal(format!("its definitions exceed {} MB", MAX_BYTES >> 20)));
-    }
-    Ok(reply)
+        ..reply
+    })
+}
+
+async fn describe(
+    node: &Node,
+    session: &Session,
+    (database, tag, major): (&str, &str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let row = session
+        .query_one(OPTIONS, &[&major.cast_signed()])
+        .await
+        .with_context(|| "could not read the catalogs")?;
+    let script = pg_dump(node, database, (tag, major), state_dir).await?;
+    let statements = [public_schema(node.major, major), &portable(&script)].concat();
+    Ok(SchemaReply {
+        statements,
+        options: format!("{} {}", row.get::<_, &str>(0), row.get::<_, &str>(2)),
+        comment: row.get(1),
+        options_without_locale: row.get(2),
+        ..SchemaReply::default()
+    })
 }
 
 /// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
 async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_dir: &Path) -> Result<String> {
     let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
-    let files = [file()?, file()?];
-    let [archive, list] = files.each_ref().map(|file| file.path().display().to_string());
+    let files = [file()?, file()?, file()?];
+    let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
     program(node, "pg_dump")
         .args([
             "--schema-only",
@@ -138,12 +208,13 @@ async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_d
     std::fs::write(&list, wanted).with_context(context)?;
     let for_subscriber =
         (!PgVersion(major).has(Feature::TableAccessMethods)).then_some("--no-table-access-method");
-    Ok(program(node, "pg_restore")
+    // Before 11.6, `-f -` names a file rather than the standard output.
+    program(node, "pg_restore")
         .args(for_subscriber)
-        .args(["--use-list", &list, "-f", "-", &archive])
+        .args(["--use-list", &list, "-f", &script, &archive])
         .run()
-        .await?
-        .stdout)
+        .await?;
+    tokio::fs::read_to_string(&script).await.with_context(|| "could not read the output of pg_restore")
 }
 
 /// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.

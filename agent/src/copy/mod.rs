@@ -1,0 +1,36 @@
+//! Copies schemas and rows into an empty cluster. `docs/design/copy.md` explains the design.
+//!
+//! | runs on | file | job |
+//! | --- | --- | --- |
+//! | old primary | `conversion.rs` | finds what another encoding or locale would reject |
+//! | both | `configuration.rs`, `schema.rs` | everything but rows |
+//! | old node | `snapshot.rs`, `reader.rs` | holds the snapshot of a wave, and reads from it |
+//! | new primary | `source.rs` | the calls to the old nodes' agents |
+//! | | `wave.rs`, `table.rs`, `large_objects.rs` | loads and indexes |
+//! | | `target.rs`, `target.sql` | the state of the copy, which is in the database |
+//! | | `meter.rs` | progress and rate limit |
+
+pub(crate) mod configuration;
+pub(crate) mod conversion;
+pub(crate) mod large_objects;
+pub(crate) mod meter;
+pub(crate) mod reader;
+pub mod schema;
+pub(crate) mod snapshot;
+pub(crate) mod source;
+mod table;
+pub(crate) mod target;
+pub(crate) mod wave;
+
+use crate::error::{Code, StepError};
+
+/// The limit for the schema of one database, which is sent as one message.
+pub(crate) const MAX_SCHEMA_BYTES: usize = 512 << 20;
+
+/// Whether a process, a connection or a lock has failed, rather than the work itself.
+pub(crate) fn is_transient(error: &StepError) -> bool {
+    let codes =
+        [Code::CopyInterrupted, Code::PeerAgentUnreachable, Code::ServerDown, Code::StatementInterrupted];
+    codes.into_iter().any(|code| error.is(code))
+        || ["08", "40", "53300", "57"].iter().any(|class| error.sqlstate.starts_with(class))
+}

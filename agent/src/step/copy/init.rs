@@ -1,0 +1,53 @@
+//! Runs `initdb` with the operator's choices, and translates the old primary's configuration.
+
+use async_trait::async_trait;
+use pgleap_proto::step::{LogicalCopy, Output};
+
+use super::Request;
+use crate::context::Context;
+use crate::copy::configuration;
+use crate::error::{Code, Result, WithContext, required};
+use crate::step::{Probe, Step, verify_by_probe, with_program_code};
+use crate::upgrade::marker::Stage;
+use crate::upgrade::{config_file, configure, initdb, new_dir, tablespaces};
+
+pub struct InitCopyStep(pub LogicalCopy);
+
+#[async_trait]
+impl Step for InitCopyStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let request = Request::of(cx, &self.0)?;
+        new_dir::check_unused(cx, request.node)?;
+        request.probe(&[Stage::Initdb])
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        let (node, source) = (request.node, request.connect(request.primary).await?);
+        let reply = source.reply(source.client().configuration(source.request()).await)?;
+        let files = tempfile::tempdir_in(&cx.config.state_dir)
+            .with_context(|| "could not create a temporary directory")?;
+        let mut facts = configuration::unpack(&reply, required(&self.0.options, "options")?, files.path())?;
+        facts.origin.data_checksums |= self.0.enable_checksums;
+        let mut marker = new_dir::claim(cx, node, initdb::options(&facts.origin, node.major))?;
+        let staging = new_dir::initdb(cx, node, &marker)
+            .await
+            .map_err(|error| with_program_code(error, Code::SettingRejected))?;
+        configure::write(cx, &source.node, node, &facts, &staging).await?;
+        new_dir::finish(node, &mut marker)
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        if request.probe(&[])? != Probe::Ready {
+            request.kill().await?;
+            tablespaces::remove_of_major(cx, request.data_dir, request.node.major)?;
+        }
+        config_file::remove(cx, request.node)?;
+        new_dir::remove(cx, request.node).await
+    }
+}

@@ -1,0 +1,163 @@
+//! Copies the databases one after the other, in waves, and shuts the server down with everything on disk.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use pgleap_proto::side::Side;
+use pgleap_proto::step::{CatchUp, DatabaseSlot, LogicalCopy, Output};
+
+use super::{MAX_FAILURES, Request};
+use crate::context::Context;
+use crate::continuity::permit;
+use crate::copy::meter::{Amount, Meter};
+use crate::copy::source::Source;
+use crate::copy::target::Target;
+use crate::copy::wave::Wave;
+use crate::error::{Code, Result, StepError, WithContext, required};
+use crate::pg::ctl::{self, StopMode};
+use crate::pg::{control, listen, marker, sql, subscriptions};
+use crate::report::Reporter;
+use crate::step::replicate::catch_up::CatchUpStep;
+use crate::step::{Probe, Step, verify_by_probe};
+use crate::switchover::View;
+use crate::switchover::handover::Link;
+use crate::upgrade::marker::Stage;
+
+const STATEMENTS: &str = "SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('RESYNC', 'COMPARE')";
+
+pub struct CopyRowsStep(pub LogicalCopy);
+
+#[async_trait]
+impl Step for CopyRowsStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        Request::of(cx, &self.0)?.probe(&[Stage::Initdb, Stage::Initialised, Stage::Copying])
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        let amounts: BTreeMap<String, Amount> =
+            marker::read_file(&request.amounts_file())?.unwrap_or_default();
+        let meter =
+            Meter::new(amounts.values().copied().sum(), required(&self.0.options, "options")?.max_rate);
+        request
+            .persist(|| async {
+                tokio::select! {
+                    result = request.copy_all(&meter, &amounts) => result,
+                    Err(error) = meter.run(cx, &request.node.name) => Err(error),
+                }
+            })
+            .await
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        for at in self.0.standby.iter().chain([request.primary]) {
+            if let Err(error) = async { request.connect(at).await?.release().await }.await {
+                cx.report.log("pgleap", format!("a snapshot may remain until it expires: {}", error.message));
+            }
+        }
+        request.kill().await
+    }
+}
+
+impl Request<'_> {
+    async fn copy_all(&self, meter: &Meter, amounts: &BTreeMap<String, Amount>) -> Result<()> {
+        let (node, tag, slots) = (self.node, &self.cluster.tag, self.slots());
+        self.start().await?;
+        // No slot may retain WAL while its database waits.
+        for slot in &slots {
+            permit::grant(node, &slot.slot, required(&self.params.publisher, "publisher")?)?;
+            Target::new(node, &slot.database, tag).resume().await?;
+        }
+        for (at, slot) in slots.iter().enumerate() {
+            let later =
+                slots.iter().skip(at + 1).filter_map(|later| amounts.get(&later.database).copied()).sum();
+            Box::pin(self.copy_database(slot, meter, later)).await?;
+        }
+        meter.set_activity("writing everything to disk".to_owned());
+        for slot in &slots {
+            Target::new(node, &slot.database, tag).pause().await?;
+            subscriptions::reset_counts(&sql::connect(node, &slot.database).await?, tag).await?;
+        }
+        ctl::manager(node).stop(StopMode::Fast).await?;
+        if control::read(node, self.data_dir).await?.state != "shut down" {
+            return Err(StepError::new(Code::CopyInterrupted, "the server did not shut down cleanly"));
+        }
+        if let Some(line) = listen::correct(node).await? {
+            self.cx.report.log("pgleap", line);
+        }
+        self.advance(Stage::Upgraded)?;
+        std::fs::remove_file(self.amounts_file()).with_context(|| "could not remove the record of the copy")
+    }
+
+    async fn copy_database(&self, slot: &DatabaseSlot, meter: &Meter, later: Amount) -> Result<()> {
+        let (&Request { cx, params, node, cluster, .. }, database) = (self, &slot.database);
+        let target = &Target::new(node, database, &cluster.tag);
+        if !target.is_seeding().await? {
+            return Ok(());
+        }
+        let wave = Wave {
+            cx,
+            params,
+            target,
+            meter,
+            primary: &Source::connect(self.primary, database, &cx.tls).await?,
+        };
+        let link = Link::connect(&View::new(cluster.clone(), Side::New.message())?, &cx.tls).await?;
+        let (mut errors, mut failed_waves) = (Vec::<StepError>::new(), 0);
+        loop {
+            meter.set_left([target.left().await?, later].into_iter().sum());
+            let statements: i64 = target.value(STATEMENTS).await?;
+            if target.resume().await? {
+                wave.copy_large_objects(&link).await?;
+                meter.set_activity(format!("catching up with database \"{database}\""));
+                self.catch_up(slot).await?;
+                // DDL that was still to be replayed explains an error, but not every time.
+                if let Some(first) = errors.first()
+                    && (failed_waves >= MAX_FAILURES || target.value::<i64>(STATEMENTS).await? == statements)
+                {
+                    return Err(first
+                        .clone()
+                        .context(format!("could not copy database \"{database}\""))
+                        .with_code(Code::CopyFailed)
+                        .with_hint(
+                            "Correct this on the old cluster, then retry. The finished tables are kept.",
+                        )
+                        .with_evidence(errors.iter().skip(1).take(20).map(|error| &error.message)));
+                }
+                target.pause().await?;
+                if target.value("SELECT {copy}.is_complete()").await? {
+                    // Not asynchronously, because the next database would not notice a crash.
+                    target
+                        .query("SELECT set_config('synchronous_commit', 'local', true), {copy}.finish()", &[])
+                        .await?;
+                    return target.resume().await.map(drop);
+                }
+                if target.left().await?.tables == 0 {
+                    continue;
+                }
+            }
+            let earlier = std::mem::replace(&mut errors, Box::pin(wave.run()).await?);
+            failed_waves =
+                if errors.iter().any(|error| earlier.contains(error)) { failed_waves + 1 } else { 1 };
+        }
+    }
+
+    async fn catch_up(&self, slot: &DatabaseSlot) -> Result<()> {
+        let step = CatchUpStep(CatchUp {
+            node: self.params.node.clone(),
+            publisher: self.params.publisher.clone(),
+            publication: self.cluster.tag.clone(),
+            subscription: self.cluster.tag.clone(),
+            slots: vec![slot.clone()],
+            publisher_node: self.primary.node.clone(),
+            publisher_agent: self.primary.agent.clone(),
+        });
+        // The meter reports the progress.
+        step.between_waves(&Context { report: Reporter::default(), ..self.cx.clone() }).await
+    }
+}

@@ -1,0 +1,215 @@
+//! Creates the roles, tablespaces and databases, and subscribes each database at the position of its dump. No
+//! subscription has run yet, so an interrupted attempt starts again.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use pgleap_common::pg_version::PgVersion;
+use pgleap_common::statements::{self, ddl, identity};
+use pgleap_proto::side::Side;
+use pgleap_proto::step::{DatabaseSlot, DdlPolicy, LogicalCopy, Output, Subscribe};
+use pgleap_proto::traffic::{DumpRequest, SchemaReply, SchemaRequest, SourceTablespace};
+
+use super::Request;
+use crate::context::Context;
+use crate::copy::meter::Amount;
+use crate::copy::schema;
+use crate::copy::source::Source;
+use crate::copy::target::Target;
+use crate::definitions::{self, Definitions};
+use crate::error::{Code, Result, WithCode, WithContext, required};
+use crate::globals;
+use crate::host::durable;
+use crate::pg::sql::{self, Session, ident, literal};
+use crate::pg::{identities, marker, subscriptions};
+use crate::step::replicate::subscribe::SubscribeStep;
+use crate::step::{Probe, Step, verify_by_probe};
+use crate::upgrade::marker::{Marker, Stage};
+
+pub struct CopySchemaStep(pub LogicalCopy);
+
+#[async_trait]
+impl Step for CopySchemaStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        Request::of(cx, &self.0)?.probe(&[Stage::Initdb, Stage::Initialised])
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        request.persist(|| request.copy_schemas()).await.with_code(Code::CopyFailed)
+    }
+
+    async fn verify(&self, cx: &Context) -> Result<Output> {
+        verify_by_probe(self, cx).await
+    }
+
+    async fn undo(&self, cx: &Context) -> Result<()> {
+        let request = Request::of(cx, &self.0)?;
+        definitions::forget(&cx.config.state_dir, &cx.operation)?;
+        globals::forget_node(&cx.config.state_dir, &cx.operation, request.node)?;
+        request.kill().await
+    }
+}
+
+async fn execute(session: &Session, sql: &str) -> Result<()> {
+    session.batch_execute(sql).await.with_context(|| "could not create the databases of the new cluster")
+}
+
+impl Request<'_> {
+    async fn copy_schemas(&self) -> Result<()> {
+        let &Request { cx, node, cluster, .. } = self;
+        self.start().await?;
+        let (source, link) =
+            (self.connect(self.primary).await?, globals::Link::connect(cluster, Side::New, &cx.tls).await?);
+        let configuration = source.reply(source.client().configuration(source.request()).await)?;
+        for tablespace in &configuration.tablespaces {
+            self.create_tablespace(tablespace).await?;
+        }
+
+        let (slots, mut old, mut amounts) = (self.slots(), Definitions::new(), BTreeMap::new());
+        let replicated = Vec::from_iter(slots.iter().map(|slot| slot.database.clone()));
+        let all = [&replicated[..], &self.params.templates].concat();
+        for (at, name) in all.iter().enumerate() {
+            cx.report.progress(at as u64, all.len() as u64, "databases", name);
+            let source = Source::connect(self.primary, name, &cx.tls).await?;
+            let schema = Some(SchemaRequest {
+                source: Some(source.request()),
+                tag: cluster.tag.clone(),
+                major: node.major,
+            });
+            let dump = source.reply(
+                source.client().dump_database(DumpRequest { schema, is_replicated: at < slots.len() }).await,
+            )?;
+            old.extend(
+                serde_json::from_slice::<Vec<_>>(&dump.definitions)
+                    .with_context(|| "could not decode the schema")?,
+            );
+            let dump = required(&dump.schema, "schema")?;
+            self.create_database(name, dump).await?;
+            globals::copy(&link, node).await?;
+            schema::restore(node, name, &dump.statements)
+                .await
+                .with_context(|| format!("database \"{name}\""))?;
+            if let Some(slot) = slots.get(at) {
+                amounts.insert(name, self.subscribe(slot, dump, source.node.major).await?);
+            }
+        }
+        let server = sql::connect_any(node).await?;
+        execute(&server, &configuration.statements).await?;
+        definitions::keep_copied(cx, node, &replicated, old).await?;
+        globals::forget_base(&cx.config.state_dir, &cx.operation, node)?;
+        globals::record_copied_state(&cx.config.state_dir, &cx.operation, node).await?;
+        marker::write_file(&self.amounts_file(), &amounts)?;
+        execute(&server, "CHECKPOINT").await?;
+        self.advance(Stage::Copying)
+    }
+
+    async fn create_tablespace(&self, SourceTablespace { name, location }: &SourceTablespace) -> Result<()> {
+        let (server, context) =
+            (sql::connect_any(self.node).await?, || format!("could not create tablespace \"{name}\""));
+        if server
+            .execute("SELECT FROM pg_tablespace WHERE spcname = $1", &[name])
+            .await
+            .with_context(context)?
+            > 0
+        {
+            return Ok(());
+        }
+        let location =
+            self.node.tablespaces.iter().find(|map| map.from == *location).map_or(location, |map| &map.to);
+        let path = self.cx.confine(location)?;
+        if !path.exists() {
+            let mut marker = Marker::own(self.data_dir, &self.cx.operation)?;
+            marker.made.push(path.to_owned());
+            marker.write(self.data_dir)?;
+            durable::private_directory(path).with_context(context)?;
+        }
+        server
+            .batch_execute(&format!("CREATE TABLESPACE {} LOCATION {}", ident(name), literal(location)))
+            .await
+            .with_context(context)
+    }
+
+    /// Replaces a database of `initdb` or of an earlier attempt. The names are swapped in one transaction, because the
+    /// agent needs `postgres` and `template1` to connect.
+    async fn create_database(&self, name: &String, dump: &SchemaReply) -> Result<()> {
+        let server =
+            sql::connect(self.node, if name == "postgres" { "template1" } else { "postgres" }).await?;
+        let [new, former] = ["new", "former"].map(|suffix| ident(&format!("{}_{suffix}", self.cluster.tag)));
+        let drop = async |database: &str| {
+            execute(
+                &server,
+                &format!(
+                    "UPDATE pg_database SET datistemplate = false WHERE starts_with(datname, {})",
+                    literal(&self.cluster.tag)
+                ),
+            )
+            .await?;
+            execute(&server, &format!("DROP DATABASE IF EXISTS {database} WITH (FORCE)")).await
+        };
+        drop(&new).await?;
+        drop(&former).await?;
+        // template0 has the chosen locale.
+        let options = if required(&self.params.options, "options")?.locale.is_some() {
+            &dump.options_without_locale
+        } else {
+            &dump.options
+        };
+        execute(&server, &format!("CREATE DATABASE {new} TEMPLATE template0 {options}")).await?;
+        let mut sql = format!(
+            "COMMENT ON DATABASE {new} IS {}; ALTER DATABASE {new} RENAME TO {}",
+            literal(&dump.comment),
+            ident(name)
+        );
+        if !sql::existing(self.node, std::slice::from_ref(name)).await?.is_empty() {
+            subscriptions::drop_without_slot(&sql::connect(self.node, name).await?, &self.cluster.tag)
+                .await?;
+            sql = format!(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {}; ALTER DATABASE {} RENAME TO {former}; {sql}",
+                literal(name),
+                ident(name)
+            );
+        }
+        execute(&server, &sql).await?;
+        drop(&former).await
+    }
+
+    /// Gives a database what a physical clone has after its promotion, and a disabled subscription.
+    async fn subscribe(&self, slot: &DatabaseSlot, dump: &SchemaReply, old_major: u32) -> Result<Amount> {
+        let &Request { cx, node, cluster, params, .. } = self;
+        let (tag, target, session) = (
+            &cluster.tag,
+            Target::new(node, &slot.database, &cluster.tag),
+            sql::connect(node, &slot.database).await?,
+        );
+        // Replays are verified against the publisher's descriptions, so both need the same functions.
+        let version = PgVersion(old_major);
+        target.execute(&identity::create(version, tag).join(";")).await?;
+        identities::let_go(&session, tag, &slot.database, &cx.report).await?;
+        let policy = if params.ddl() == DdlPolicy::Refuse { ddl::Policy::Refuse } else { ddl::Policy::Carry };
+        let functions = ddl::create(
+            version,
+            tag,
+            [tag, &cluster.reverse_tag],
+            &[&cluster.old_login, &cluster.new_login],
+            policy,
+            true,
+        );
+        target.execute(&format!("{};\n{functions}", statements::create_marker(tag).join(";"))).await?;
+        let subscribe = Subscribe {
+            node: params.node.clone(),
+            publisher: params.publisher.clone(),
+            publication: tag.clone(),
+            subscription: tag.clone(),
+            target_lsn: dump.lsn,
+            ..Subscribe::default()
+        };
+        subscriptions::forget_nameless_origins(&session).await?;
+        SubscribeStep(subscribe).subscribe(cx, slot, old_major).await?;
+        let prepare = "SELECT {schema}.note_triggers(ARRAY(SELECT t.oid FROM pg_trigger t JOIN pg_class c ON c.oid = tgrelid WHERE relnamespace <> '{schema}'::regnamespace), true), \
+            {schema}.mute_triggers(true), {schema}.maintain(false)";
+        target.query(prepare, &[]).await?;
+        target.start(&dump.outlines).await?;
+        target.left().await
+    }
+}

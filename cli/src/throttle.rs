@@ -1,0 +1,40 @@
+//! `pgleap throttle`: changes the rate limit of a logical copy.
+
+use clap::Args;
+use pgleap_common::units::{bytes, parse_size};
+use pgleap_proto::fleet::ThrottleRequest;
+
+use super::output::Out;
+use super::{Connection, Outcome};
+
+#[derive(Debug, Args)]
+pub struct Throttle {
+    /// Cluster or operation
+    name: String,
+    /// Bytes a second, such as 50MB, or "off"
+    #[arg(value_parser = rate)]
+    rate: u64,
+}
+
+fn rate(text: &str) -> Result<u64, &'static str> {
+    if text == "off" {
+        return Ok(0);
+    }
+    parse_size(text.trim_end_matches("/s"))
+        .ok()
+        .filter(|rate| *rate >= 1 << 10)
+        .ok_or("expected \"off\", or a size of at least 1kB")
+}
+
+impl Throttle {
+    pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        let request = ThrottleRequest { name: self.name, bytes_per_second: self.rate };
+        let reply = connection.open().await?.throttle(request).await?.into_inner();
+        match self.rate {
+            _ if out.json => out.value(&reply)?,
+            0 => out.line("the copy has no rate limit")?,
+            rate => out.line(&format!("the copy is limited to {}/s", bytes(rate)))?,
+        }
+        Ok(())
+    }
+}

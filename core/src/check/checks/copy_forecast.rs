@@ -1,0 +1,99 @@
+//! The time, disk space and WAL that a logical copy needs.
+
+use pgleap_common::pg_version::{Feature, PgVersion};
+
+use super::{Check, Method, Problem, Verdict, View, bytes, number};
+
+pub(super) const CHECK: Check = Check {
+    name: "copy-forecast",
+    methods: &[Method::Copy],
+    verifies: "The old primary can retain the WAL of the longest wave of a logical copy. It also forecasts time and disk space.",
+    why: "Replication pauses during each wave. If the slots then lose their WAL, the copy has to start again.",
+    hint: "Free disk space, raise max_slot_wal_keep_size, max_rate or jobs, or lower wave_time.",
+    run,
+};
+
+/// The assumed bytes a second of one job, including its index builds.
+const JOB_RATE: u64 = 20 << 20;
+
+fn run(view: &View<'_>) -> Verdict {
+    let (options, primary, server) =
+        (view.cluster.copy.as_ref()?, view.leader()?.facts?, view.leader_server()?);
+    let jobs = u64::from(view.cluster.jobs(view.host(&view.cluster.new_leader()?.host)?.cpus));
+    let rate = |jobs: u64| {
+        if options.max_rate == 0 { jobs * JOB_RATE } else { options.max_rate.min(jobs * JOB_RATE) }
+    };
+    let total: u64 = primary.copy.iter().map(|facts| facts.table_bytes).sum();
+    let largest = primary.copy.iter().map(|facts| facts.largest_table_bytes).max()?;
+    let ranges = if PgVersion(view.cluster.old.version).has(Feature::TidRangeScans) {
+        largest.div_ceil(options.range_size)
+    } else {
+        1
+    };
+    let of_largest = largest / rate(ranges.clamp(1, jobs));
+    let seconds = (total / rate(jobs)).max(of_largest).max(1);
+    let wal = server
+        .write_rate
+        .as_ref()?
+        .wal_bytes_per_second
+        .saturating_mul((options.wave_ms / 1000 + of_largest).min(seconds));
+    let subject = &format!("cluster {}", view.cluster.name);
+    let message = format!(
+        "copying {} at {}/s takes about {} min and {} on each new host; at the present write rate, the old primary retains up to {} of WAL",
+        bytes(total),
+        bytes(rate(jobs)),
+        seconds.div_ceil(60),
+        bytes(server.size_bytes),
+        bytes(wal)
+    );
+    let mut problems = vec![Problem::note(
+        subject,
+        message,
+        "The rate is an assumption, and bloat is not copied. \"pgleap rehearse\" measures the time.",
+    )];
+    let kept = number(server, "max_slot_wal_keep_size")
+        .and_then(|megabytes| u64::try_from(megabytes).ok())
+        .map(|megabytes| megabytes << 20);
+    for (limit, name) in [
+        (kept, "max_slot_wal_keep_size"),
+        (
+            primary.data_dir.as_ref().map(|directory| directory.free_bytes / 2),
+            "half of the old primary's free disk space",
+        ),
+    ] {
+        if limit.is_some_and(|limit| wal > limit) {
+            problems.push(Problem::warning(
+                subject,
+                format!("one wave may retain {} of WAL, which exceeds {name}", bytes(wal)),
+                CHECK.hint,
+            ));
+        }
+    }
+    Some(problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
+    use pgleap_proto::traffic::{CopyFacts, CopyOptions};
+
+    #[test]
+    fn a_slow_wave_exceeds_the_limit_of_the_slots() {
+        let mut case = crate::check::testing::healthy();
+        case.cluster.copy =
+            Some(CopyOptions { max_rate: 1 << 20, range_size: 1 << 30, ..CopyOptions::default() });
+        case.old(0).copy = vec![CopyFacts {
+            table_bytes: 6000 << 20,
+            largest_table_bytes: 2048 << 20,
+            ..CopyFacts::default()
+        }];
+        case.server(0).write_rate.get_or_insert_default().wal_bytes_per_second = 1 << 20;
+        case.expect("copy-forecast", Note, "about 100 min");
+        case.set(0, "max_slot_wal_keep_size", "2047");
+        assert!(
+            case.findings("copy-forecast")
+                .iter()
+                .any(|one| one.severity() == Warning && one.message.ends_with("max_slot_wal_keep_size"))
+        );
+    }
+}

@@ -1,0 +1,276 @@
+//! `method = "copy"` under load, with DDL and killed processes, through switchover, reverse and finish.
+
+use anyhow::{Result, ensure};
+use pgleap_tests::applications::Applications;
+use pgleap_tests::harness::eventually;
+use pgleap_tests::harness::postgres::connect;
+use pgleap_tests::ledger::{self, Record};
+use pgleap_tests::scenario::{LIMIT, Options, Scenario};
+use pgleap_tests::switching::{self, Side};
+
+const SNAPSHOT_TAKEN: &str = "copy.snapshot-taken";
+
+/// Runs between a snapshot and the reading of its tables.
+const DDL: [&str; 6] = [
+    "ALTER TABLE rewritten ALTER n TYPE bigint USING n + 1",
+    "TRUNCATE truncated; INSERT INTO truncated VALUES (2, 2)",
+    "DROP TABLE dropped",
+    "ALTER TABLE renamed RENAME n TO m",
+    "CREATE TABLE created (id int PRIMARY KEY); INSERT INTO created VALUES (1)",
+    "UPDATE bloated SET filler = 'changed' WHERE id = 10",
+];
+
+async fn begin(options: Options, keys: &[(&str, &str)]) -> Result<Scenario> {
+    let latin1 = options.latin1;
+    let mut scenario = Scenario::begin(Options { rows: 300, ..options }).await?;
+    scenario.leader(Side::Old).execute("shop", include_str!("copy.sql")).await?;
+    scenario.fleet.file.copy =
+        keys.iter().map(|(key, value)| ((*key).to_owned(), format!("\"{value}\""))).collect();
+    scenario.fleet.apply().await?;
+    scenario.load(ledger::Options { latin1, ..ledger::Options::light(10.0) }).await?;
+    Ok(scenario)
+}
+
+async fn start_with_ddl(scenario: &Scenario) -> Result<()> {
+    let fleet = &scenario.fleet;
+    fleet.hold("n1", SNAPSHOT_TAKEN)?;
+    scenario.start().await?;
+    fleet
+        .wait_for("the first snapshot", LIMIT, |_| {
+            fleet.is_held("n1", SNAPSHOT_TAKEN).is_ok_and(|is_held| is_held)
+        })
+        .await?;
+    let client = connect(&scenario.leader(Side::Old).direct("shop")).await?;
+    for statement in DDL {
+        client.batch_execute(statement).await?;
+    }
+    fleet.release("n1", SNAPSHOT_TAKEN)
+}
+
+async fn until_copied(scenario: &Scenario, percent: u32) -> Result<()> {
+    scenario
+        .fleet
+        .wait_for("a part of the table", LIMIT, |status| {
+            let lines =
+                status.steps.iter().flat_map(|step| &step.progress).flat_map(|progress| &progress.details);
+            lines
+                .filter_map(|line| {
+                    line.strip_prefix("shop.bloated: ")?.split('%').next()?.parse::<u32>().ok()
+                })
+                .any(|done| done >= percent)
+        })
+        .await
+        .map(drop)
+}
+
+async fn prove(mut scenario: Scenario) -> Result<()> {
+    let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
+    for rows in [
+        "bloated",
+        "all_types",
+        "binary_types",
+        "with_code",
+        "rewritten",
+        "truncated",
+        "renamed",
+        "created",
+        "orders",
+        "per_customer",
+        "lo_get(4711)",
+    ] {
+        // The encoding decides the order of the keys of `jsonb`, so the values are compared as JSON.
+        let sql =
+            format!("SELECT jsonb_agg(t) FROM {rows} AS t, set_config('extra_float_digits', '0', false)");
+        let (theirs, ours) = (old.until("shop", &sql).await?, new.until("shop", &sql).await?);
+        let sorted = |text: &str| {
+            serde_json::from_str::<Vec<serde_json::Value>>(text).map(|mut rows| {
+                rows.sort_by_key(|row| (row["id"].as_i64(), row["customer"].as_i64()));
+                rows
+            })
+        };
+        ensure!(sorted(&theirs)? == sorted(&ours)?, "{rows}: {theirs:.9000} became {ours:.9000}");
+    }
+    let size = "SELECT pg_relation_size('bloated')";
+    let (before, after): (u64, u64) =
+        (old.until("shop", size).await?.parse()?, new.until("shop", size).await?.parse()?);
+    ensure!(after * 4 < before, "{before} bytes became {after}");
+    scenario.fleet.pgleap_ok(&["diff", "ledger"]).await?;
+
+    for _ in 0..3 {
+        scenario.switch().await?;
+        scenario.write_more(20).await?;
+    }
+    let client = connect(&new.direct("shop")).await?;
+    let handed_over = new
+        .until(
+            "shop",
+            "SELECT concat_ws(' ', nextval('tickets') > 77, nextval('untouched') >= 42, (TABLE unlogged))",
+        )
+        .await?;
+    ensure!(handed_over == "t t é", "{handed_over}");
+    for (statement, sqlstate) in [
+        ("INSERT INTO with_code VALUES (1, 1)", "23505"),
+        ("INSERT INTO with_code VALUES (-1, 1)", "23514"),
+        ("INSERT INTO with_code VALUES (2, -1)", "23514"),
+        ("INSERT INTO measured_2024 VALUES (1, '2030-01-01')", "23514"),
+        ("UPDATE orders SET customer = -1", "23503"),
+        ("TRUNCATE customers", "0A000"),
+    ] {
+        let result = client.batch_execute(statement).await;
+        ensure!(
+            result.as_ref().is_err_and(|error| error.code().is_some_and(|code| code.code() == sqlstate)),
+            "{statement}: {result:?}"
+        );
+    }
+    let records = scenario.stop_load().await?;
+    records.iter().try_for_each(Record::none_failed)?;
+    scenario.prove_both_sides(Side::New, &records).await?;
+    scenario.finish().await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_15_to_18_resumes_and_removes_bloat() -> Result<()> {
+    let mut scenario = begin(
+        switching::options(&[]),
+        &[("range_size", "1MB"), ("max_rate", "64kB"), ("wal_segment_size", "4MB")],
+    )
+    .await?;
+    start_with_ddl(&scenario).await?;
+    for (victim, percent) in [("n1", 25), ("o2", 45)] {
+        until_copied(&scenario, percent).await?;
+        scenario.fleet.restart_agent(victim).await?;
+    }
+    scenario.leader(Side::New).kill().await?;
+    scenario.fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    let logs = scenario.fleet.pgleap_ok(&["logs", "ledger"]).await?;
+    ensure!(logs.contains("on node o2") && logs.matches("ranges of shop.bloated").count() >= 2, "{logs}");
+    let settings = "SELECT string_agg(current_setting(name), ' ') FROM unnest('{wal_segment_size,wal_level,checkpoint_timeout}'::text[]) AS name";
+    let settings = scenario.leader(Side::New).until("postgres", settings).await?;
+    ensure!(settings == "4MB logical 5min", "{settings}");
+    prove(scenario).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_11_to_18_converts_latin1() -> Result<()> {
+    if !pgleap_tests::harness::Binaries::find()?.has_optional_postgres(&["11"]) {
+        return Ok(());
+    }
+    let mut options = Options { latin1: true, ..switching::options(&[]) };
+    options.fleet.old.version = "11".into();
+    let mut scenario =
+        begin(options, &[("encoding", "UTF8"), ("locale_provider", "builtin"), ("locale", "C.UTF-8")])
+            .await?;
+    start_with_ddl(&scenario).await?;
+    scenario.fleet.restart_agent("o1").await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    let locale = "SELECT concat_ws(' ', getdatabaseencoding(), datlocprovider, upper('é')) FROM pg_database WHERE datname = 'shop'";
+    let locale = scenario.leader(Side::New).until("shop", locale).await?;
+    ensure!(locale == "UTF8 b É", "{locale}");
+    prove(scenario).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_finds_obstacles_and_cancel_leaves_nothing() -> Result<()> {
+    let options = Options { latin1: true, ..switching::options(&[]) };
+    let mut scenario = begin(options, &[("encoding", "KOI8R"), ("locale", "C")]).await?;
+    let old = scenario.leader(Side::Old).clone();
+    old.execute("postgres", "CREATE TABLE words (word text PRIMARY KEY); INSERT INTO words VALUES ('☃')")
+        .await?;
+    let (_, ran) = scenario.fleet.check(&[]).await?;
+    ensure!(ran.text().contains("public.words: character with byte sequence"), "{}", ran.text());
+
+    old.execute("postgres", "DROP TABLE words").await?;
+    old.execute("shop", "CREATE TABLE words (word text PRIMARY KEY); CREATE UNIQUE INDEX folded ON words (lower(word)); INSERT INTO words VALUES ('é'), ('É')").await?;
+    scenario.fleet.file.copy = [("encoding", "\"UTF8\""), ("locale", "\"C.UTF-8\""), ("max_rate", "\"1kB\"")]
+        .map(|(key, value)| (key.into(), value.into()))
+        .into();
+    scenario.fleet.apply().await?;
+    let (_, ran) = scenario.fleet.check(&[]).await?;
+    for finding in ["1 key of unique index shop.folded would collide", "a character that LATIN1 lacks"] {
+        ensure!(ran.text().contains(finding), "{}", ran.text());
+    }
+
+    old.execute("shop", "DROP TABLE words").await?;
+    let before = scenario.old_cluster().await?;
+    scenario.start().await?;
+    scenario
+        .fleet
+        .wait_for("the first rows", LIMIT, |status| {
+            status.steps.iter().flat_map(|step| &step.progress).any(|progress| !progress.details.is_empty())
+        })
+        .await?;
+    scenario.cancel().await?;
+    scenario.as_found(&before).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_patroni_in_many_waves() -> Result<()> {
+    let scenario = begin(crate::side_by_side::under_patroni(), &[("wave_time", "100ms")]).await?;
+    let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
+    let applications = Applications::create(old, "store", 10).await?;
+    scenario.fleet.apply_fix_sql(&[]).await?;
+    start_with_ddl(&scenario).await?;
+    // Now some tables are replicated, and others wait.
+    new.until("shop", "SELECT 1 FROM pg_subscription_rel WHERE srrelid = 'bloated'::regclass").await?;
+    let client = connect(&old.direct("shop")).await?;
+    for statement in [
+        "ALTER TABLE bloated ADD extra int DEFAULT 7",
+        "ALTER TABLE orders ADD extra int DEFAULT random() * 100",
+        "ALTER TABLE renamed ADD extra int DEFAULT random() * 100",
+        "ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'",
+        "ALTER TABLE truncated ALTER n TYPE bigint USING n + 1",
+        "CREATE INDEX CONCURRENTLY ON orders (price)",
+        "TRUNCATE animals",
+        "DELETE FROM orders WHERE id < 9; REFRESH MATERIALIZED VIEW per_customer",
+    ] {
+        client.batch_execute(statement).await?;
+    }
+    applications.write(old).await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    applications.require_same(old, new).await?;
+    prove(scenario).await
+}
+
+/// A rehearsal validates all rows.
+#[tokio::test(flavor = "multi_thread")]
+async fn rehearsal_survives_the_network_and_both_old_servers() -> Result<()> {
+    let mut options = switching::options(&[]);
+    options.fleet.separate = true;
+    let mut scenario = begin(options, &[("range_size", "1MB"), ("max_rate", "32kB")]).await?;
+    let (fleet, network) = (&scenario.fleet, &scenario.fleet.base.network);
+    let rehearsal =
+        fleet.begin(&["rehearse", "ledger", "--yes", "--accept-warnings", "--accept", switching::ACCEPT]);
+    until_copied(&scenario, 15).await?;
+    network.cut("n1", "o2")?;
+    eventually("the copy to notice", LIMIT, || async {
+        Ok(fleet.pgleap_ok(&["logs", "ledger"]).await?.find("the copy was interrupted"))
+    })
+    .await?;
+    network.restore_all()?;
+    until_copied(&scenario, 40).await?;
+    fleet.old.nodes[1].kill().await?;
+    fleet
+        .old
+        .primary()
+        .execute(
+            "shop",
+            "UPDATE bloated SET filler = 'changed' WHERE id = 10; DELETE FROM bloated WHERE id = 10000",
+        )
+        .await?;
+    until_copied(&scenario, 70).await?;
+    fleet.old.primary().kill().await?;
+    for node in &fleet.old.nodes {
+        node.start(&fleet.base).await?;
+    }
+    fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
+    let ran = rehearsal.end(LIMIT).await?;
+    ensure!(ran.code == 0, "{}", ran.text());
+    scenario.nothing_of_the_new_cluster()?;
+    scenario.fleet.passed();
+    Ok(())
+}
