@@ -1,9 +1,10 @@
-//! `make bench-apply` and `make bench-idle`. `docs/benchmarks.md` describes the methods.
+//! `make bench-apply`, `make bench-copy` and `make bench-idle`. `docs/benchmarks.md` describes the methods.
 //!
 //! The arguments select the parts: `reads` and `cached` apply a backlog, `prewarm` measures clients' latency after a
-//! switchover, and `idle` the cost of an operation without traffic.
+//! switchover, `copy` a logical copy, and `idle` the cost of an operation without traffic.
 
 mod backlog;
+mod copy;
 mod idle;
 mod prewarm;
 
@@ -25,8 +26,9 @@ async fn main() -> ExitCode {
                 "reads" => backlog::READS.run().await?,
                 "cached" => backlog::CACHED.run().await?,
                 "prewarm" => prewarm::run().await?,
+                "copy" => copy::run().await?,
                 "idle" => idle::run().await?,
-                _ => bail!("expected reads, cached, prewarm or idle"),
+                _ => bail!("expected reads, cached, prewarm, copy or idle"),
             }
         }
         Ok(())
