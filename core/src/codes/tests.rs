@@ -129,7 +129,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 22] = [
+const INFORMATIONAL_CHECKS: [&str; 23] = [
     "archiving",
     "certificates",
     "collations",
