@@ -89,10 +89,7 @@ impl Column {
     fn hashed(&self, row_text: u32) -> String {
         let column = format!("t.{}", ident(&self.name));
         match self.type_oid {
-            _ if self.has_sorted_parts => format!(
-                r#"(SELECT CASE WHEN v ~ '^[[:ascii:]]*$' THEN v ELSE ARRAY(SELECT pg_catalog.convert_to(pg_catalog.btrim(part, ' "\'), 'UTF8')
-       FROM pg_catalog.regexp_split_to_table(v, '[,{{}}()]| (?='')') AS part ORDER BY 1)::text END FROM pg_catalog.format('%s', ROW({column})) AS v)"#
-            ),
+            _ if self.has_sorted_parts => include_str!("sorted_parts.sql").replace("{column}", &column),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR if row_text & AS_UTF8 != 0 => format!(
                 "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} / 4 AND pg_catalog.octet_length(pg_catalog.convert_to({column}, 'UTF8')) > {MAX_INLINE_BYTES} \
      THEN pg_catalog.sha256(pg_catalog.convert_to({column}, 'UTF8'))::text ELSE {column}::text END"
