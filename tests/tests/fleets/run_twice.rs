@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
 use pgleap_core::check::{Facts, queries};
+use pgleap_core::fleet::Method;
 use pgleap_core::plan::table::{self, Each, Row};
 use pgleap_core::plan::{Phase, Plan, PlannedStep, bind, build};
 use pgleap_proto::agent::{Done, Verb, finished};
@@ -91,7 +92,12 @@ async fn twice(fleet: &Fleet, plan: Plan, rows: impl Fn(&Row) -> bool) -> Result
     let poolers = fleet.poolers.iter().flat_map(|host| &host.poolers).map(|pooler| pooler.name.clone());
     let balancer = fleet.balancer.iter().map(|balancer| balancer.host.clone());
     let subjects: Vec<String> = nodes.chain(poolers).chain(balancer).collect();
-    for row in table::rows().filter(|row| rows(row)) {
+    // These fleets are cloned to other hosts, with their checksums unchanged.
+    let applies = |row: &Row| {
+        row.methods.contains(&Method::Upgrade)
+            && !matches!(row.each, Each::BorrowedLeader | Each::BorrowedReplica | Each::WithChecksums)
+    };
+    for row in table::rows().filter(|row| applies(row) && rows(row)) {
         let of = |subject: &String| planned.contains(row.id(subject).as_str());
         ensure!(subjects.iter().any(of), "no step of {} {}", row.phase, row.name);
     }
