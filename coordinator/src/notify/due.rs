@@ -36,17 +36,16 @@ pub(super) struct Notification {
     pub next: String,
     /// The event's place in the log. None: it is a condition.
     #[serde(skip)]
-    index: Option<u64>,
+    pub index: Option<u64>,
 }
 
-impl Notification {
-    pub fn added_to(&self, sent: &Sent) -> Sent {
-        let mut sent = sent.clone();
-        match self.index {
-            Some(index) => sent.index = index,
-            None => _ = sent.conditions.insert(self.id.clone()),
+/// Moves the index past those of the first events that have been sent.
+pub(super) fn advance(sent: &mut Sent, due: &[Notification]) {
+    for (id, index) in due.iter().filter_map(|one| Some((&one.id, one.index?))) {
+        if index > sent.index && !sent.conditions.remove(id) {
+            return;
         }
-        sent
+        sent.index = sent.index.max(index);
     }
 }
 

@@ -17,7 +17,6 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use super::due::Notification;
 use pgleap_core::fleet::{NotifySpec, receiver_url};
 
 /// Longest time for one attempt.
@@ -25,18 +24,14 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest response.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-pub(super) async fn send(
-    directory: &Path,
-    receiver: &NotifySpec,
-    notification: &Notification,
-) -> Result<(), String> {
+pub(super) async fn send(directory: &Path, receiver: &NotifySpec, body: String) -> Result<(), String> {
     let read = |name: &String| {
         let path = directory.join(name);
         std::fs::read_to_string(&path)
             .map(|text| text.trim().to_owned())
             .map_err(|error| format!("could not read file \"{}\": {error}", path.display()))
     };
-    let body = serde_json::to_string(notification).map_err(|error| error.to_string())?;
+
     let sent = async {
         if let Some(program) = &receiver.program {
             return run(directory, program, &body)

@@ -28,7 +28,7 @@ pub use diff::diff;
 pub use error::{Fault, FleetError};
 pub use guard::{FreeSpace, GuardSpec};
 pub use method::Method;
-pub use notify::{NotifySpec, receiver_url};
+pub use notify::{NotifyFormat, NotifySpec, receiver_url};
 pub use policy::{Limits, Opening, Policy, Window, Zone};
 pub use rollout::{WaveMembers, WaveSpec, WindowSpec, divide};
 pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};

@@ -34,6 +34,18 @@ pub struct NotifySpec {
     pub secret_file: Option<String>,
     /// Some of [`EVENTS`]. Empty: all.
     pub events: Vec<String>,
+    /// The format of the body.
+    pub format: NotifyFormat,
+}
+
+/// The format of a notification's body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum NotifyFormat {
+    /// A JSON object, which Slack accepts too.
+    #[default]
+    Json,
+    /// An alert for Prometheus Alertmanager, which is repeated while its condition lasts.
+    Alertmanager,
 }
 
 /// Parses an HTTP or HTTPS URL without credentials. The error does not repeat the URL, which may be secret.
@@ -89,8 +101,12 @@ pub(super) fn receivers(sections: Vec<Section<'_, '_>>) -> Vec<NotifySpec> {
                 format!("Valid events are {}.", EVENTS.join(", ")),
             );
         }
+        let format = match section.optional_choice("format", &["json", "alertmanager"]) {
+            Some("alertmanager") => NotifyFormat::Alertmanager,
+            _ => NotifyFormat::Json,
+        };
         section.finish();
-        all.push(NotifySpec { name, url, url_file, program, secret_file, events });
+        all.push(NotifySpec { name, url, url_file, program, secret_file, events, format });
     }
     all
 }

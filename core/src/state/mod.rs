@@ -121,7 +121,7 @@ pub struct State {
 pub struct Sent {
     /// Events up to this index of the log.
     pub index: u64,
-    /// Conditions that still last.
+    /// The ids of conditions that still last, and of events that were sent before an earlier one.
     pub conditions: BTreeSet<String>,
 }
 
