@@ -2,6 +2,7 @@
 
 use clap::Args;
 use pgleap_common::units::count;
+use pgleap_core::format::DIFFERENCE_CLASSES;
 use pgleap_proto::fleet::{Change, DiffReply, DiffRequest, Difference};
 
 use super::output::{Out, Tone};
@@ -12,18 +13,6 @@ pub struct Diff {
     /// Cluster or operation
     name: String,
 }
-
-/// The classes of differences in display order, with their headings.
-const CLASSES: [(&str, Tone, &str); 4] = [
-    ("missing", Tone::Bad, "Not replicated: changed on the publisher and missing on the subscriber"),
-    ("unexplained", Tone::Warn, "Unexplained: it is unknown which cluster was changed"),
-    (
-        "closes-way-back",
-        Tone::Warn,
-        "Maintenance that prevents rollback once an incompatible value is written",
-    ),
-    ("maintenance", Tone::Good, "Maintenance: no action is needed"),
-];
 
 impl Diff {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
@@ -54,7 +43,9 @@ fn render(reply: &DiffReply, out: &Out) -> Vec<String> {
     if !reply.unexplained.is_empty() {
         lines.push(format!("Cannot determine which cluster was changed: {}.", reply.unexplained));
     }
-    for (class, tone, title) in CLASSES {
+    for ((class, title), tone) in
+        DIFFERENCE_CLASSES.into_iter().zip([Tone::Bad, Tone::Warn, Tone::Warn, Tone::Good])
+    {
         let mut differences =
             reply.differences.iter().filter(|difference| difference.class == class).peekable();
         if differences.peek().is_some() {

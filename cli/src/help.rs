@@ -12,7 +12,7 @@ use super::Cli;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Prepare an upgrade", &["fleet", "check", "plan", "rehearse"]),
     ("Upgrade", &["start", "switch-reads", "switchover", "reverse", "convert", "finish"]),
-    ("Monitor", &["status", "watch", "events", "logs", "web", "audit"]),
+    ("Monitor", &["status", "watch", "events", "logs", "web", "audit", "report"]),
     ("Control an operation", &["hold", "proceed", "database", "throttle", "retry", "cancel", "abandon"]),
     ("Verify and troubleshoot", &["validate", "diff", "statements", "resync", "evidence", "explain"]),
     ("Administer pgleap", &["local", "serve", "members", "pki"]),

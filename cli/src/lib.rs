@@ -34,6 +34,7 @@ mod pki;
 mod plan;
 mod rehearse;
 mod rehearse_command;
+mod report;
 mod resync;
 mod retry;
 mod screen;
@@ -315,6 +316,8 @@ enum Command {
     /// Prints the keys of rows that differ, and rows that could not be applied. Operators only; recorded in the
     /// audit log.
     Evidence(evidence::Evidence),
+    /// Print the report of an operation for a change record
+    Report(report::Report),
     /// Change the rate limit of a logical copy
     Throttle(throttle::Throttle),
     /// Explain an error code, a check or a step; needs no coordinator
@@ -392,6 +395,7 @@ async fn run(command: Command, connection: &Connection, version: &str, out: &mut
         Command::Explain(args) => args.run(out),
         Command::Events(args) => args.run(connection, out).await,
         Command::Logs(args) => args.print(connection, out, true).await,
+        Command::Report(args) => args.run(connection, out).await,
         Command::Throttle(args) => args.run(connection, out).await,
         Command::Evidence(args) => args.run(connection, out).await,
         Command::Diff(args) => args.run(connection, out).await,

@@ -8,6 +8,7 @@ pub mod api;
 pub mod clock;
 pub mod driver;
 mod explain;
+mod history;
 pub mod leading;
 mod names;
 mod notify;

@@ -1,7 +1,8 @@
 //! Formats durations, amounts and parts of the status, for the command line and the web page.
 
-use pgleap_common::units::bytes;
+use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::{Blocker, HeldClients, OperationStatus, WalStatus};
+use pgleap_proto::step::ValidatedOutput;
 use pgleap_proto::traffic::ApplyRate;
 
 /// The time until a disk is full is shown only below this many seconds (60 days).
@@ -121,6 +122,27 @@ pub fn apply_rates(rates: &[ApplyRate]) -> Vec<Vec<String>> {
         .map(lines)
         .collect()
 }
+
+/// The result of a comparison of rows, in one line.
+pub fn validation(output: &ValidatedOutput) -> String {
+    let compared =
+        format!("{} in {}", count(output.rows, "row", "rows"), count(output.tables, "table", "tables"));
+    let names = Vec::from_iter(output.differing.iter().map(|one| format!("{}: {}", one.database, one.table)));
+    match names.len() {
+        0 => format!("{compared}: no differences"),
+        tables => {
+            format!("{compared}: {} ({})", count(tables, "table differs", "tables differ"), names.join(", "))
+        }
+    }
+}
+
+/// The classes of schema differences in display order, with their headings.
+pub const DIFFERENCE_CLASSES: [(&str, &str); 4] = [
+    ("missing", "Not replicated: changed on the publisher and missing on the subscriber"),
+    ("unexplained", "Unexplained: it is unknown which cluster was changed"),
+    ("closes-way-back", "Maintenance that prevents rollback once an incompatible value is written"),
+    ("maintenance", "Maintenance: no action is needed"),
+];
 
 #[cfg(test)]
 mod tests {

@@ -245,6 +245,27 @@ diagnostics!(
     OperationEvent.message
 );
 
+impl crate::fleet::OperationStatus {
+    /// The primary of the cluster that does not accept writes, if it is known.
+    pub fn subscriber(&self) -> Option<&crate::fleet::NodeStatus> {
+        let traffic = self.traffic.as_ref()?;
+        traffic.nodes.iter().find(|node| node.side != traffic.writer && node.role == "leader")
+    }
+
+    /// How far that primary is behind, if that is known for every database.
+    pub fn lag_bytes(&self) -> Option<u64> {
+        if self.traffic.is_some() {
+            return self.subscriber()?.lag_bytes.try_into().ok();
+        }
+        self.lag
+            .iter()
+            .map(|lag| u64::try_from(lag.bytes).ok())
+            .collect::<Option<Vec<_>>>()?
+            .into_iter()
+            .max()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use pgleap_proto::agent::PoolerStatsReply;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -101,4 +102,19 @@ impl Console {
 /// A column's text. `None` if this version has no such column, or if the value is NULL.
 pub fn column<'r>(row: &'r SimpleQueryRow, name: &str) -> Option<&'r str> {
     row.try_get(name).ok().flatten()
+}
+
+/// Adds the rows of `SHOW STATS` for these entries. The column `time` counts in `unit` seconds.
+pub fn totals(
+    rows: &[SimpleQueryRow],
+    aliases: &[String],
+    (time, unit): (&str, f64),
+) -> Result<PoolerStatsReply> {
+    let sum = |name: &str| {
+        let ours =
+            rows.iter().filter(|row| aliases.iter().any(|alias| column(row, "database") == Some(alias)));
+        let sum: Option<f64> = ours.map(|row| column(row, name)?.parse::<f64>().ok()).sum();
+        sum.ok_or_else(|| StepError::unspecified(format!("SHOW STATS has no numeric column \"{name}\"")))
+    };
+    Ok(PoolerStatsReply { transactions: sum("total_xact_count")?, transaction_seconds: sum(time)? * unit })
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::agent::{PoolerLogins, Route};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Pooler, Side, pooler};
@@ -159,6 +160,11 @@ pub trait Driver: Send + std::fmt::Debug {
     /// How many clients wait for a server. Changes nothing.
     async fn waiting(&mut self) -> Result<u32> {
         Err(StepError::unspecified("this kind of pooler does not report waiting clients"))
+    }
+
+    /// The counters of the entries that point to `ends.from`. Changes nothing.
+    async fn stats(&mut self, _ends: &Ends) -> Result<PoolerStatsReply> {
+        Err(StepError::unspecified("this kind of pooler does not report statistics"))
     }
 
     /// Checks whether the pooler could be moved, and leaves nothing behind. Returns warnings about what its

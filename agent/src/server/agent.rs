@@ -8,7 +8,8 @@ use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{
     CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest, ForgetReply,
     ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, OfferReply,
-    OfferRequest, StatementsReply, StatementsRequest, StepEvent, StepRequest, WaitingReply,
+    OfferRequest, PoolerStatsReply, PoolerStatsRequest, StatementsReply, StatementsRequest, StepEvent,
+    StepRequest, WaitingReply,
 };
 use pgleap_proto::step::Rehearse;
 use pgleap_proto::traffic::Pooler;
@@ -17,8 +18,10 @@ use tonic::{Request, Response, Status};
 use super::callers::Callers;
 use super::{Host, ReplyStream, comparison, events, facts, journal_failure, task_failure};
 use crate::definitions;
+use crate::error::required;
 use crate::host::jobs;
 use crate::inspect::statements;
+use crate::pooler::Ends;
 use crate::run::{RunError, Runner};
 use crate::state::evidence;
 use crate::state::journal::JournalError;
@@ -85,6 +88,25 @@ impl Agent for AgentService {
     async fn lag(&self, request: Request<LagRequest>) -> Result<Response<LagReply>, Status> {
         self.callers.reads(&request, "read replication lag")?;
         facts::lag(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn pooler_stats(
+        &self,
+        request: Request<PoolerStatsRequest>,
+    ) -> Result<Response<PoolerStatsReply>, Status> {
+        self.callers.reads(&request, "read the statistics of a pooler")?;
+        let request = request.into_inner();
+        let stats = async {
+            let pooler = required(&request.pooler, "pooler")?;
+            let (old, new) = (
+                required(&request.old_primary, "old_primary")?,
+                required(&request.new_primary, "new_primary")?,
+            );
+            crate::pooler::of(&self.host.config, "", pooler)?
+                .stats(&Ends::toward(request.subscriber(), pooler, old, new))
+                .await
+        };
+        stats.await.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
 
     async fn waiting(&self, request: Request<Pooler>) -> Result<Response<WaitingReply>, Status> {

@@ -1,6 +1,8 @@
 //! `audit`: shows the audit log. Also defines the audit entry of each kind of request.
 
 use jiff::Timestamp;
+use pgleap_common::tls::Peer;
+use pgleap_core::state::Command;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::*;
 use pgleap_proto::raft::{AddRequest, ListRequest, RemoveRequest, TransferRequest};
@@ -13,6 +15,11 @@ use crate::raft::audit::Audited;
 use pgleap_core::state::audit::{Entry, Note};
 
 impl Api {
+    /// Records a consent or a result for the report of an operation or rollout.
+    pub(super) async fn record(&self, peer: &Peer, note: Note) -> Result<(), Status> {
+        self.raft.propose(&peer.to_string(), None, Command::Audit { note }).await.map(drop).map_err(refused)
+    }
+
     pub(super) async fn show_audit(&self, request: AuditRequest) -> Result<AuditReply, Status> {
         let AuditRequest { since, name } = request;
         let since: Option<Timestamp> = match since.as_str() {
@@ -95,6 +102,7 @@ audited! {
     TrySwitchoverRequest: |r: &Self| if r.to() == Side::Old { "reverse --dry-run" } else { "switchover --dry-run" }, |r: &Self| r.name.clone(), |r: &Self| r.accept.join(", ");
     SwitchoverRequest: |r: &Self| if r.to() == Side::Old { "reverse" } else { "switchover" }, |r: &Self| r.name.clone(), |r: &Self| r.accept.join(", "), @request_id;
     FinishRequest: |_| "finish", |r: &Self| r.name.clone(), @request_id;
+    ReportRequest: |_| "report", |r: &Self| r.name.clone();
     AuditRequest: |_| "audit", |r: &Self| r.name.clone();
     ListRequest: |_| "members list", |_| "members";
     AddRequest: |_| "members add", |r: &Self| format!("member {}", r.member), |r: &Self| r.address.clone(), @request_id;

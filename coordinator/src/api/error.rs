@@ -74,7 +74,7 @@ pub(super) fn given(request_id: &str) -> Option<String> {
 }
 
 /// Finds an operation by its id, or the newest operation of a cluster by the cluster's name.
-pub(super) fn find<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Operation>, Status> {
+pub(crate) fn find<'s>(state: &'s State, name: &str) -> Result<&'s Arc<Operation>, Status> {
     state.find(name).ok_or_else(|| {
         if spec(state).is_ok_and(|fleet| fleet.cluster(name).is_some()) {
             let message = format!("no upgrade has been started for cluster \"{name}\"");

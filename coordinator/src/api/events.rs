@@ -15,6 +15,11 @@ use pgleap_core::state::events::Event;
 use pgleap_core::state::{Operation, State};
 
 impl Api {
+    /// The latest output of each step of an operation.
+    pub(crate) fn output(&self, operation: &str) -> Vec<LiveLine> {
+        self.live.lines(Some(operation)).0
+    }
+
     pub(super) async fn stream_events(
         &self,
         request: EventsRequest,

@@ -9,6 +9,7 @@ use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
 use pgleap_proto::agent::{InspectRequest, NodeQuery, ServerFacts};
 use pgleap_proto::fleet::{Blocker, Reminder};
+use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
@@ -31,6 +32,8 @@ pub(super) struct Inspection {
     pub blockers: Result<Vec<Blocker>, Diagnostic>,
     /// None: one of the primaries could not be inspected.
     pub reminders: Option<Vec<Reminder>>,
+    /// Those of the primary that accepts writes.
+    pub neighbors: Option<Neighbors>,
     /// When it completed.
     pub at: Instant,
 }
@@ -58,6 +61,13 @@ impl Api {
         result.borrow().clone()
     }
 
+    /// The consumers and subscriptions that the latest inspection has found.
+    pub(crate) fn cached_neighbors(&self, operation: &Operation) -> Option<Neighbors> {
+        let cache = self.inspections.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = cache.get(&(operation.id.clone(), operation.traffic.count))?.result.borrow();
+        result.as_ref()?.neighbors.clone().filter(|found| found.error.is_empty())
+    }
+
     /// Starts another inspection in the background if the latest one is old.
     fn refresh_inspection(
         &self,
@@ -79,11 +89,10 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let Inspection { blockers, reminders, at } =
-                api.inspect_primaries(&operation, &topology, &[]).await;
+            let mut inspection = api.inspect_primaries(&operation, &topology, &[]).await;
             sender.send_modify(|cached| {
-                let reminders = reminders.or_else(|| cached.take()?.reminders);
-                *cached = Some(Inspection { blockers, reminders, at });
+                inspection.reminders = inspection.reminders.take().or_else(|| cached.take()?.reminders);
+                *cached = Some(inspection);
             });
         });
         result
@@ -122,11 +131,17 @@ impl Api {
             let mut blockers =
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.extend(consents);
-            Ok(Inspection { blockers: Ok(blockers), reminders, at: Instant::now() })
+            Ok(Inspection {
+                blockers: Ok(blockers),
+                reminders,
+                neighbors: source.neighbors,
+                at: Instant::now(),
+            })
         };
         inspect.await.unwrap_or_else(|error| Inspection {
             blockers: Err(error),
             reminders: None,
+            neighbors: None,
             at: Instant::now(),
         })
     }

@@ -18,7 +18,7 @@ pub(super) const CACHE_TTL: Duration = Duration::from_millis(1500);
 
 impl Api {
     /// The lag of each database, from the moment its slot exists.
-    pub(super) async fn lag(&self, operation: &Operation) -> Vec<LagStatus> {
+    pub(crate) async fn lag(&self, operation: &Operation) -> Vec<LagStatus> {
         let Some((step, slots)) = slots_of(operation) else { return Vec::new() };
         if let Some(lag) = self.lag.get(&operation.id) {
             return lag;

@@ -18,7 +18,6 @@ mod fleet;
 mod fleet_status;
 mod follower_status;
 mod forecast;
-mod held_clients;
 mod hold;
 mod inspection;
 mod lag;
@@ -26,6 +25,7 @@ mod members;
 mod metrics;
 mod operation_check;
 mod over;
+mod poolers;
 mod propose;
 mod recent;
 mod rollout;
@@ -50,6 +50,7 @@ pub(crate) mod tests;
 mod traffic_tests;
 
 pub use blockers::acceptable;
+pub(crate) use error::find;
 pub use forecast::seconds_left;
 pub use members::MembersApi;
 pub(crate) use status::Extent;
@@ -106,7 +107,7 @@ impl Api {
     ) -> Api {
         let lag = Arc::new(Recent::new(lag::CACHE_TTL));
         let inspections = Arc::default();
-        let held = Arc::new(Recent::new(held_clients::CACHE_TTL));
+        let held = Arc::new(Recent::new(poolers::CACHE_TTL));
         let schemas = Arc::new(Recent::new(comparisons::SCHEMA_TTL));
         Api { raft, audit, agents, live, lag, held, inspections, schemas, stop }
     }
@@ -281,7 +282,7 @@ impl Fleet for Api {
         request: Request<TrySwitchoverRequest>,
     ) -> Result<Response<TrySwitchoverReply>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "run a dry run").await?;
-        let result = self.try_switch_writes(request).await;
+        let result = self.try_switch_writes(&caller.peer, request).await;
         caller.answer(result).await
     }
 

@@ -4,13 +4,14 @@
 use futures::{StreamExt, stream};
 use pgleap_common::tls::Peer;
 use pgleap_common::units::count;
+use pgleap_core::state::audit::{CONSENT, Note};
 use pgleap_proto::fleet::{QueuedStatus, StartRolloutReply, StartRolloutRequest, UnreadyStatus};
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
 use super::error::{UNCHANGED, cluster, given, invalid, precondition, refused, reused, spec};
-use super::start::new_operation;
+use super::start::{ANY_WARNING, new_operation};
 use crate::names::new_id;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec, divide};
@@ -57,6 +58,9 @@ impl Api {
             return Err(precondition(describe_unready(&unready)));
         }
         let rollout = in_waves(&fleet, &mut operations);
+        if accept_warnings {
+            self.record(peer, Note::new(CONSENT, "", &rollout.id, ANY_WARNING)).await?;
+        }
         let generation = state.generation();
         let command = Command::Queue { operations, rollout: Some(rollout), generation, accept_warnings };
         let reply = self.raft.propose(&peer.to_string(), given(&request_id), command).await;

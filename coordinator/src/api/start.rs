@@ -1,10 +1,13 @@
 //! `plan` and `start` of one cluster: collects facts, checks them, builds the plan, and only then proposes. An
 //! operation that cannot start now is queued.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use pgleap_common::tls::Peer;
+use pgleap_core::state::audit::{CONSENT, Note};
+use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{PlanReply, PlanRequest, StartReply, StartRequest};
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
@@ -18,6 +21,9 @@ use pgleap_core::check::{self, Unready, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec};
 use pgleap_core::plan::{PlanError, build, present};
 use pgleap_core::state::{Admission, Command, NewOperation, Rejection, State};
+
+/// The consent for a queued operation.
+pub(super) const ANY_WARNING: &str = "start --accept-warnings: any warning";
 
 impl Api {
     pub(super) async fn show_plan(&self, request: PlanRequest) -> Result<PlanReply, Status> {
@@ -57,12 +63,19 @@ impl Api {
         let cluster = cluster(&fleet, &name)?;
         let permit = self.agents.turn_to_inspect().await;
         let facts = self.agents.facts(cluster).await;
-        ready(&check::run(cluster, &facts, &state.owners(&fleet), self.raft.now()), accept_warnings)
-            .map_err(|unready| not_ready(&name, &unready))?;
+        let findings = check::run(cluster, &facts, &state.owners(&fleet), self.raft.now());
+        ready(&findings, accept_warnings).map_err(|unready| not_ready(&name, &unready))?;
         let id = new_id(&name);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
         let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
         drop((facts, permit));
+        let warnings = BTreeSet::from_iter(
+            findings.iter().filter(|one| one.severity() == Severity::Warning).map(|one| one.check.as_str()),
+        );
+        if !warnings.is_empty() {
+            let detail = format!("start --accept-warnings: {}", Vec::from_iter(warnings).join(", "));
+            self.record(peer, Note::new(CONSENT, &name, &id, detail)).await?;
+        }
         let generation = state.generation();
         let command = if rehearsal {
             Command::StartRehearsal { id: id.clone(), plan, generation }
@@ -72,6 +85,10 @@ impl Api {
         let by = peer.to_string();
         let mut reply = self.raft.propose(&by, given(&request_id), command).await;
         if matches!(&reply, Err(ProposeError::Rejected(rejection)) if rejection.is_for_now()) {
+            // The check is repeated when its turn comes.
+            if accept_warnings {
+                self.record(peer, Note::new(CONSENT, &name, &id, ANY_WARNING)).await?;
+            }
             let operations = vec![NewOperation { rehearsal, ..new_operation(&fleet, cluster, id) }];
             let command = Command::Queue { operations, rollout: None, generation, accept_warnings };
             reply = self.raft.propose(&by, given(&request_id), command).await;

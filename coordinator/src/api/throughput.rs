@@ -58,7 +58,7 @@ impl Api {
     }
 
     /// Empty if they are unknown. The status reports an agent that is down.
-    pub(super) async fn apply_rates(&self, operation: &Operation) -> Vec<ApplyRate> {
+    pub(crate) async fn apply_rates(&self, operation: &Operation) -> Vec<ApplyRate> {
         let replicates =
             operation.is_upgrading() && operation.phase().is_none_or(|phase| phase >= Phase::Replicate);
         let Some(topology) = operation.plan.traffic_topology().filter(|_| replicates) else {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{join, try_join};
 use pgleap_common::tls::Peer;
+use pgleap_core::state::audit::{CONSENT, DRY_RUN, Note};
 use pgleap_proto::fleet::{
     FinishReply, FinishRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest,
     TrySwitchoverReply, TrySwitchoverRequest,
@@ -56,6 +57,10 @@ impl Api {
                         "cannot move reads to the subscriber without confirmation",
                     );
                     return Err(precondition(error.with_detail("It may apply changes in several streams, so readers can see parts of a transaction.").with_hint("Use --yes to confirm.")));
+                }
+                if found.plan.has_streams() {
+                    let detail = "switch-reads --yes: readers may see parts of a transaction";
+                    self.record(peer, Note::new(CONSENT, &found.plan.cluster, &found.id, detail)).await?;
                 }
                 notes = self.prewarm(found, &topology, to, prewarm_seconds).await;
             }
@@ -119,6 +124,7 @@ impl Api {
     /// Runs a switchover up to the pause, and aborts it.
     pub(super) async fn try_switch_writes(
         &self,
+        peer: &Peer,
         request: TrySwitchoverRequest,
     ) -> Result<TrySwitchoverReply, Status> {
         let to = target_side(request.to)?;
@@ -151,6 +157,7 @@ impl Api {
                 return Ok(TrySwitchoverReply { diagnostic: Some(error), blockers, ..reply });
             }
         }
+        let cluster = found.plan.cluster.clone();
         let parts = (self.raft.clone(), self.agents.clone(), self.live.clone());
         // The dry run has to abort what it prepared, even if the caller disconnects.
         let task =
@@ -164,6 +171,16 @@ impl Api {
         reply.code = shown(Occasion::Attempt, &reply.diagnostic());
         reply.expected_ms = expected.iter().map(|part| part.us as f64 / 1000.0).reduce(|sum, ms| sum + ms);
         reply.expected_parts = expected;
+        let result = match reply.expected_ms {
+            _ if !reply.reason.is_empty() => format!("failed with {}", reply.code),
+            Some(ms) => format!("expected pause {ms:.0} ms"),
+            None => "succeeded".to_owned(),
+        };
+        self.record(
+            peer,
+            Note::new(DRY_RUN, &cluster, &reply.operation, format!("to the {to} cluster: {result}")),
+        )
+        .await?;
         Ok(reply)
     }
 
@@ -182,6 +199,10 @@ impl Api {
             stays_on(found, stay_on).map_err(precondition)?;
             if may_finish(found) {
                 self.check_dependents(found, &accept).await.map_err(precondition)?;
+                if !accept.is_empty() {
+                    let detail = format!("finish --accept {}", accept.join(","));
+                    self.record(peer, Note::new(CONSENT, &found.plan.cluster, &found.id, detail)).await?;
+                }
             }
         }
         let operation = self

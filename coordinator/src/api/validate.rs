@@ -2,6 +2,9 @@
 //! request, the indexes of the new cluster are checked afterwards. Both are canceled when the caller disconnects.
 //! `resync` copies tables again before they are compared.
 
+use pgleap_common::tls::Peer;
+use pgleap_core::format;
+use pgleap_core::state::audit::{Note, VALIDATED};
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
 use pgleap_proto::caller::Meant;
@@ -95,12 +98,12 @@ impl Api {
             follower: topology.leader(writer.other()).what.name.clone(),
         };
         let (out, events) = mpsc::channel(64);
-        let (api, stop) = (self.clone(), self.stop.clone());
+        let (api, stop, peer) = (self.clone(), self.stop.clone(), caller.peer.clone());
         tokio::spawn(async move {
             let run = async {
                 out.send(Ok(event(validate_event::Kind::Nodes(nodes)))).await.ok()?;
                 for call in calls {
-                    if let Err(status) = api.forward(call, &out).await? {
+                    if let Err(status) = api.forward(&peer, call, &out).await? {
                         return out.send(Err(status)).await.ok();
                     }
                 }
@@ -115,9 +118,41 @@ impl Api {
         Ok(Box::pin(ReceiverStream::new(events)))
     }
 
+    /// Agents forget their results when the operation ends, and the report needs them afterwards.
+    async fn record_result(
+        &self,
+        peer: &Peer,
+        request: &CompareRequest,
+        result: &validate_event::Kind,
+    ) -> Result<(), Status> {
+        let (Some(What::Rows(params) | What::Resync(params)), validate_event::Kind::Rows(output)) =
+            (&request.what, result)
+        else {
+            return Ok(());
+        };
+        let parts = [
+            params.resume.then(|| "resumed".to_owned()),
+            (1..100).contains(&params.sample_percent).then(|| format!("{}% sample", params.sample_percent)),
+            (!params.tables.is_empty()).then(|| "selected tables".to_owned()),
+            Some(format::validation(output)),
+        ];
+        let cluster = find(&self.raft.latest().state, &request.operation)?.plan.cluster.clone();
+        self.record(
+            peer,
+            Note::new(
+                VALIDATED,
+                &cluster,
+                &request.operation,
+                Vec::from_iter(parts.into_iter().flatten()).join(", "),
+            ),
+        )
+        .await
+    }
+
     /// Makes the call and streams its events. The outer None: the caller has disconnected.
     async fn forward(
         &self,
+        peer: &Peer,
         Call { at, request }: Call,
         out: &mpsc::Sender<Result<ValidateEvent, Status>>,
     ) -> Option<Result<(), Status>> {
@@ -135,7 +170,7 @@ impl Api {
             Ok(client) => client,
             Err(error) => return failed(error.diagnostic()),
         };
-        let mut events = match client.compare(request).await {
+        let mut events = match client.compare(request.clone()).await {
             Ok(events) => events.into_inner(),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 return failed(agent_too_old(&host));
@@ -149,7 +184,10 @@ impl Api {
                 }
                 Ok(Some(Some(step_event::Kind::Log(line)))) => validate_event::Kind::Log(line),
                 Ok(Some(Some(step_event::Kind::Finished(finished)))) => match result(finished) {
-                    Ok(kind) => return out.send(Ok(event(kind))).await.ok().map(Ok),
+                    Ok(kind) => {
+                        let recorded = self.record_result(peer, &request, &kind).await;
+                        return out.send(Ok(event(kind))).await.ok().map(|()| recorded);
+                    }
                     Err(why) => return failed(why),
                 },
                 Ok(Some(None)) => continue,

@@ -23,6 +23,7 @@ use tonic::service::interceptor::InterceptedService;
 use crate::api::{Api, MembersApi};
 use crate::driver::{Agents, Driver, Live};
 use crate::explain::explain;
+use crate::history::{History, Sampler};
 use crate::leading::Leading;
 use crate::notify::Notifier;
 use crate::raft::audit::Auditor;
@@ -266,10 +267,19 @@ impl Coordinator {
             tokio::spawn(metrics::serve(listener, api.clone(), stop.clone()));
         }
         let url = web.as_ref().map(|web| web.url.clone());
-        let pages =
-            WebServer::new(web::Site { api: api.clone(), raft: raft.clone(), audit: audit.clone(), url });
+        let history = Arc::new(History::default());
+        let pages = WebServer::new(web::Site {
+            api: api.clone(),
+            raft: raft.clone(),
+            audit: audit.clone(),
+            history: history.clone(),
+            url,
+        });
         if let Some(web) = web {
-            tokio::spawn(web.serve(Leading::lazy(vec![advertise.clone()], identity.clone()), stop.clone()));
+            let leader = Leading::lazy(vec![advertise.clone()], identity.clone());
+            tokio::spawn(web.serve(leader.clone(), stop.clone()));
+            let sampler = Sampler { api: api.clone(), raft: raft.clone(), leader, history };
+            tokio::spawn(stop.clone().run_until_cancelled_owned(sampler.run()));
         }
         let notifier = Notifier {
             api: api.clone(),

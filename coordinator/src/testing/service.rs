@@ -8,8 +8,8 @@ use pgleap_proto::agent::agent_server::{Agent, AgentServer};
 use pgleap_proto::agent::{
     AgentIdentity, CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest,
     Finished, ForgetReply, ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply,
-    LagRequest, LogLine, OfferReply, OfferRequest, Progress, StatementsReply, StatementsRequest, StepEvent,
-    StepRequest, WaitingReply, step_event,
+    LagRequest, LogLine, OfferReply, OfferRequest, PoolerStatsReply, PoolerStatsRequest, Progress,
+    StatementsReply, StatementsRequest, StepEvent, StepRequest, WaitingReply, step_event,
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use pgleap_proto::step::Rehearse;
@@ -215,6 +215,13 @@ impl<B: Backend> Agent for Services<B> {
         request: Request<CompareRequest>,
     ) -> Result<Response<Replies<StepEvent>>, Status> {
         self.0.compare(request.into_inner()).map(replies)
+    }
+
+    async fn pooler_stats(
+        &self,
+        _: Request<PoolerStatsRequest>,
+    ) -> Result<Response<PoolerStatsReply>, Status> {
+        Err(unsupported("pooler_stats"))
     }
 
     async fn waiting(&self, _: Request<Pooler>) -> Result<Response<WaitingReply>, Status> {

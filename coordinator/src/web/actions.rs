@@ -1,16 +1,7 @@
 //! The actions of buttons. Each is a subcommand of the command line, and makes the same call.
 
-use pgleap_proto::fleet::fleet_server::Fleet as _;
-use pgleap_proto::fleet::{
-    CancelRequest, FinishRequest, HoldRequest, OperationStatus, ProceedRequest, RetryRequest, StartRequest,
-    SwitchoverRequest, TrySwitchoverReply, TrySwitchoverRequest,
-};
+use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::states::OperationState;
-use pgleap_proto::traffic::Side;
-use tonic::Status;
-
-use super::login::Visitor;
-use crate::api::Api;
 
 /// The checkbox for `--accept-warnings`. The others are values of `--accept`.
 pub(super) const WARNINGS: &str = "warnings";
@@ -25,42 +16,49 @@ pub(super) enum Action {
     Reverse,
     Finish,
     Cancel,
-}
-
-/// What the user has confirmed.
-#[derive(Debug, Default)]
-pub(super) struct Order {
-    pub request_id: String,
-    pub accept: Vec<String>,
-    pub dry_run: bool,
+    Reads,
+    Diff,
+    Resync,
 }
 
 impl Action {
     pub fn verb(self) -> String {
-        format!("{self:?}").to_lowercase()
+        if self == Action::Reads { "switch-reads".to_owned() } else { format!("{self:?}").to_lowercase() }
     }
 
     pub fn named(verb: &str) -> Option<Action> {
-        use Action::{Cancel, Finish, Hold, Proceed, Retry, Reverse, Start, Switchover};
-        [Start, Hold, Proceed, Retry, Switchover, Reverse, Finish, Cancel]
+        use Action::{Cancel, Diff, Finish, Hold, Proceed, Reads, Resync, Retry, Reverse, Start, Switchover};
+        [Start, Hold, Proceed, Retry, Switchover, Reverse, Finish, Cancel, Reads, Diff, Resync]
             .into_iter()
             .find(|action| action.verb() == verb)
     }
 
-    /// The actions that the status recommends for this operation, in its order. A running operation can be held or
-    /// cancelled.
+    /// The actions that the status recommends for this operation, with the final ones last.
     pub fn offered(status: &OperationStatus) -> Vec<Action> {
         let commands = status.next.split("pgleap ").filter_map(|command| {
             let mut words = command.split([' ', ')']);
             let (verb, name) = (words.next()?, words.next()?);
             Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
         });
-        match commands.collect::<Vec<_>>() {
-            none if none.is_empty() && status.is(OperationState::Running) => {
-                vec![Action::Hold, Action::Cancel]
-            }
-            some => some,
+        let mut actions = Vec::from_iter(commands);
+        if actions.is_empty() && status.is(OperationState::Running) {
+            actions = vec![Action::Hold, Action::Cancel];
         }
+        actions.extend(Action::next_move(status).filter(|action| !actions.contains(action)));
+        actions.sort_by_key(|action| action.is_final());
+        actions
+    }
+
+    /// The switchover or rollback that the operation's state permits. Its checklist may still have blockers.
+    pub fn next_move(status: &OperationStatus) -> Option<Action> {
+        let action = if has_moved(status) { Action::Reverse } else { Action::Switchover };
+        (status.is(OperationState::Waiting) && !status.rehearsal && status.traffic.is_some())
+            .then_some(action)
+    }
+
+    /// Whether it cannot be undone.
+    pub fn is_final(self) -> bool {
+        matches!(self, Action::Finish | Action::Cancel)
     }
 
     /// The label of the button, and the consequence of pressing it.
@@ -69,8 +67,7 @@ impl Action {
         let (writes, subscriber) = majors(status);
         let moved = |from, to| {
             format!(
-                "Poolers pause their clients of {cluster} briefly and redirect them to PostgreSQL {to}; other \
-                 clients are disconnected. PostgreSQL {from} is fenced and replicates from PostgreSQL {to}."
+                "Writes of {cluster} move to PostgreSQL {to}. PostgreSQL {from} then replicates from it, so they can be moved back."
             )
         };
         match self {
@@ -85,7 +82,13 @@ impl Action {
                      retains WAL for the copy."
                 ),
             ),
-            Action::Hold => (
+            Action::Reads => ("Shift reads".into(), format!("New connections through the load balancers follow this share. Writes stay on PostgreSQL {writes}, \
+                     so reads on PostgreSQL {subscriber} can be slightly behind.")),
+Action::Diff => ("Compare schemas".into(), "The catalogs of both primaries are read. Nothing is changed.".into()),
+Action::Resync => ("Resynchronize a table".into(), format!("The table is emptied on PostgreSQL {subscriber}, copied again from PostgreSQL {writes}, and compared. \
+                     Rows that only PostgreSQL {subscriber} has are lost. Until then, PostgreSQL {subscriber} serves no \
+                     reads, and writes cannot be moved.")),
+Action::Hold => (
                 "Hold".into(),
                 "No further step starts. Steps in progress complete, and the slots retain WAL meanwhile."
                     .into(),
@@ -114,75 +117,6 @@ impl Action {
             ),
         }
     }
-
-    /// Calls the fleet service, which checks the visitor's role. Only a dry run has a result to show.
-    pub async fn perform(
-        self,
-        api: &Api,
-        visitor: &Visitor,
-        status: &OperationStatus,
-        order: Order,
-    ) -> Result<Option<TrySwitchoverReply>, Status> {
-        let Order { request_id, accept, dry_run } = order;
-        let name =
-            if status.operation.is_empty() { status.cluster.clone() } else { status.operation.clone() };
-        let to = if self == Action::Reverse { Side::Old } else { Side::New }.into();
-        match self {
-            Action::Start => {
-                let (cluster, accept_warnings) =
-                    (status.cluster.clone(), accept.iter().any(|name| name == WARNINGS));
-                let from_rehearsal = is_rehearsing(status);
-                let request =
-                    StartRequest { cluster, request_id, accept_warnings, rehearsal: false, from_rehearsal };
-                api.start(visitor.request(request)).await.map(|_| None)
-            }
-            Action::Hold => api
-                .hold(visitor.request(HoldRequest { name, at: String::new(), request_id }))
-                .await
-                .map(|_| None),
-            Action::Proceed => {
-                api.proceed(visitor.request(ProceedRequest { name, request_id })).await.map(|_| None)
-            }
-            Action::Retry => api
-                .retry(visitor.request(RetryRequest { name, request_id, carry: false }))
-                .await
-                .map(|_| None),
-            Action::Switchover | Action::Reverse if dry_run => api
-                .try_switchover(visitor.request(TrySwitchoverRequest {
-                    name,
-                    to,
-                    accept,
-                    list_blockers: false,
-                }))
-                .await
-                .map(|reply| Some(reply.into_inner())),
-            Action::Switchover | Action::Reverse => api
-                .switchover(visitor.request(SwitchoverRequest {
-                    prewarm_seconds: 5,
-                    name,
-                    to,
-                    accept,
-                    request_id,
-                }))
-                .await
-                .map(|_| None),
-            Action::Finish => {
-                let request = FinishRequest {
-                    name,
-                    decommission: false,
-                    take_port: false,
-                    remove_old: false,
-                    request_id,
-                    stay_on: majors(status).0,
-                    accept,
-                };
-                api.finish(visitor.request(request)).await.map(|_| None)
-            }
-            Action::Cancel => {
-                api.cancel(visitor.request(CancelRequest { name, request_id })).await.map(|_| None)
-            }
-        }
-    }
 }
 
 /// Whether the new cluster accepts writes.
@@ -190,7 +124,7 @@ pub(super) fn has_moved(status: &OperationStatus) -> bool {
     status.traffic.as_ref().is_some_and(|traffic| traffic.writer == "new")
 }
 
-fn is_rehearsing(status: &OperationStatus) -> bool {
+pub(super) fn is_rehearsing(status: &OperationStatus) -> bool {
     status.rehearsal && status.is(OperationState::Waiting)
 }
 

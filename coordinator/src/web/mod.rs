@@ -6,6 +6,9 @@ mod actions;
 mod listener;
 mod login;
 mod pages;
+mod perform;
+mod report;
+mod sentences;
 mod site;
 
 pub(crate) use listener::Listener;

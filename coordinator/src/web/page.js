@@ -3,8 +3,9 @@ const POLL_INTERVAL_MS = 1500;
 const REQUEST_TIMEOUT_MS = 20000;
 
 function update(shown, fresh) {
-  // A link that leads elsewhere is another link, and must not inherit the focus.
-  const same = shown.nodeName === fresh.nodeName && shown.getAttribute?.("href") === fresh.getAttribute?.("href");
+  // A link or form that leads elsewhere is another one, and must not inherit the focus.
+  const target = (node) => node.getAttribute?.("href") ?? node.getAttribute?.("action");
+  const same = shown.nodeName === fresh.nodeName && target(shown) === target(fresh);
   if (shown.isEqualNode(fresh)) return;
   if (!same || shown.nodeType !== Node.ELEMENT_NODE) return shown.replaceWith(fresh);
   for (const name of shown.getAttributeNames()) {
@@ -16,14 +17,18 @@ function update(shown, fresh) {
   before.slice(after.length).forEach((child) => child.remove());
 }
 
+// A dry run or a comparison takes some seconds.
+addEventListener("submit", () => document.documentElement.classList.add("working"));
+addEventListener("pageshow", () => document.documentElement.classList.remove("working"));
+
 for (let updatedAt = new Date(); ; ) {
   await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     if (response.status >= 500) throw new Error(response.statusText);
     const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
-    // Never overwrite a form that the user may be editing.
-    if (fresh.querySelector("main form")) location.replace(location.href);
+    // A page without this script may have a form that the user is about to edit.
+    if (!fresh.querySelector("script")) location.replace(location.href);
     document.title = fresh.title;
     update(document.body, fresh.body);
     updatedAt = new Date();

@@ -8,13 +8,17 @@ use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::web_server::Web;
 use pgleap_proto::fleet::{
     EndSessionsReply, EndSessionsRequest, LinkReply, LinkRequest, OperationStatus, PageReply, PageRequest,
+    ReportReply, ReportRequest, SamplesReply, SamplesRequest,
 };
 use tonic::{Code, Request, Response, Status};
 
-use super::actions::{Action, Order, situation};
+use super::actions::{Action, is_rehearsing, situation};
 use super::login::{self, Visitor, digest, new_secret};
-use super::pages;
-use crate::api::{Api, Extent};
+use super::pages::{self, Cluster};
+use super::perform::{Form, perform};
+use super::report::Report;
+use crate::api::{Api, Extent, find};
+use crate::history::History;
 use crate::raft::Raft;
 use crate::raft::audit::{Auditor, CHANGE, READ};
 use pgleap_core::fleet::{self, ClusterSpec, FleetSpec};
@@ -28,6 +32,7 @@ pub(crate) struct Site {
     pub api: Arc<Api>,
     pub raft: Raft,
     pub audit: Auditor,
+    pub history: Arc<History>,
     /// Where browsers reach this coordinator. None: they do not.
     pub url: Option<String>,
 }
@@ -59,6 +64,26 @@ impl Web for Site {
             self.change(&peer.to_string(), Change::EndAll).await?;
         }
         Ok(Response::new(EndSessionsReply {}))
+    }
+
+    async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportReply>, Status> {
+        let (_, request) = self.audit.admit(request, READ, "show a report").await?;
+        let state = self.raft.read().await?.state;
+        let operation = find(&state, &request.name)?;
+        let cluster = self.cluster(&state, &operation.id, Extent::Known).await?;
+        let report = Report::of(operation, &cluster.status, &state.audit, cluster.now);
+        Ok(Response::new(ReportReply {
+            operation: operation.id.clone(),
+            markdown: report.markdown(),
+            html: pages::report_file(&report, &cluster),
+        }))
+    }
+
+    async fn samples(&self, request: Request<SamplesRequest>) -> Result<Response<SamplesReply>, Status> {
+        self.audit
+            .require(&request, &[Role::Coordinator], "copy the samples", Note::new("web", "", "samples", ""))
+            .await?;
+        Ok(Response::new(SamplesReply { samples: self.history.after(&request.get_ref().after) }))
     }
 
     async fn page(&self, request: Request<PageRequest>) -> Result<Response<PageReply>, Status> {
@@ -115,27 +140,50 @@ impl Site {
                 status.operations.extend(waiting.map(not_started));
                 Ok(pages::fleet(&visitor, &spec.name, status))
             }
-            (false, ["clusters", name]) => {
-                let status = self.status(&state, name, Extent::Whole).await?;
-                Ok(pages::operation(
+            (false, ["clusters", name]) => Ok(pages::operation(
+                &visitor,
+                &self.cluster(&state, name, Extent::Whole).await?,
+                form.one("range"),
+            )),
+            (false, ["clusters", name, "log"]) => {
+                let operation = find(&state, name)?;
+                let step = match form.one("step") {
+                    "" => None,
+                    id => Some(operation.plan.step(id).ok_or_else(unknown)?),
+                };
+                Ok(pages::log(&visitor, operation, step, &self.api.output(&operation.id)))
+            }
+            (false, ["clusters", name, "report"]) => {
+                let cluster = self.cluster(&state, name, Extent::Known).await?;
+                Ok(pages::report(
                     &visitor,
-                    &status,
-                    state.operations.get(&status.operation).map(|known| &known.events),
+                    &Report::of(find(&state, name)?, &cluster.status, &state.audit, cluster.now),
+                    &cluster,
                 ))
             }
             (_, ["clusters", name, verb]) => {
                 let action = Action::named(verb).ok_or_else(unknown)?;
-                let mut status = self.status(&state, name, Extent::Known).await?;
-                if let Some(declared) = spec(&state).cluster(name).filter(|_| action == Action::Start) {
+                let has_checklist = matches!(action, Action::Switchover | Action::Reverse);
+                let mut cluster = self
+                    .cluster(&state, name, if has_checklist { Extent::Whole } else { Extent::Known })
+                    .await?;
+                if let Some(declared) = spec(&state)
+                    .cluster(name)
+                    .filter(|_| action == Action::Start && !is_rehearsing(&cluster.status))
+                {
                     // The next operation may have other majors than the last one.
-                    status = not_started(declared);
+                    cluster.status = not_started(declared);
                 }
                 match post {
                     true if state.requests.get(form.one("request")).is_some() => {
-                        Ok(pages::go_to(&pages::path(&status)))
+                        Ok(pages::go_to(&pages::path(&cluster.status)))
                     }
-                    true => self.act(&visitor, action, &status, &form).await,
-                    false => Ok(pages::question(&visitor, action, &status, &[], &Ok(None))),
+                    true => self.act(&visitor, action, &cluster, &form).await,
+                    false => {
+                        // A link may name a table, but must not give a consent.
+                        let form = if action == Action::Resync { form } else { Form::default() };
+                        Ok(pages::question(&visitor, action, &cluster, &form, &Ok(None)))
+                    }
                 }
             }
             (true, ["logout"]) => {
@@ -160,6 +208,18 @@ impl Site {
         Ok(PageReply { session: Some(cookie), ..pages::go_to("/") })
     }
 
+    async fn cluster(&self, state: &State, name: &str, extent: Extent) -> Result<Cluster, Status> {
+        let (status, operation) = (self.status(state, name, extent).await?, state.find(name).cloned());
+        Ok(Cluster {
+            topology: operation.as_ref().and_then(|operation| operation.plan.traffic_topology()),
+            neighbors: operation.as_ref().and_then(|operation| self.api.cached_neighbors(operation)),
+            samples: self.history.of(&status.operation),
+            now: self.raft.now(),
+            status,
+            operation,
+        })
+    }
+
     async fn status(&self, state: &State, name: &str, extent: Extent) -> Result<OperationStatus, Status> {
         match (state.find(name), spec(state).cluster(name)) {
             (Some(known), _) => {
@@ -174,17 +234,12 @@ impl Site {
         &self,
         visitor: &Visitor,
         action: Action,
-        status: &OperationStatus,
+        cluster: &Cluster,
         form: &Form,
     ) -> Result<PageReply, Status> {
-        let accept: Vec<String> = form.all("accept").map(str::to_owned).collect();
-        let order = Order {
-            request_id: form.one("request").to_owned(),
-            accept: accept.clone(),
-            dry_run: !form.one("dry-run").is_empty(),
-        };
+        let status = &cluster.status;
         let outcome = if form.one("situation") == situation(status) {
-            action.perform(&self.api, visitor, status, order).await
+            Box::pin(perform(action, &self.api, visitor, status, form)).await
         } else {
             Err(refuse(
                 Code::Aborted,
@@ -192,26 +247,13 @@ impl Site {
                  was changed. Review the action, and confirm it again.",
             ))
         };
-        let confirmation = || pages::question(visitor, action, status, &accept, &outcome);
+        let confirmation = || pages::question(visitor, action, cluster, form, &outcome);
         match &outcome {
             Ok(None) => Ok(pages::go_to(&pages::path(status))),
             Ok(Some(_)) => Ok(confirmation()),
             Err(refusal) if refusal.metadata().contains_key(crate::raft::LEADER_KEY) => Err(refusal.clone()),
             Err(refusal) => Ok(PageReply { status: http_status(refusal).as_u16().into(), ..confirmation() }),
         }
-    }
-}
-
-/// The fields of a form or a query.
-struct Form(Vec<(String, String)>);
-
-impl Form {
-    fn all(&self, name: &'static str) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
-    }
-
-    fn one(&self, name: &'static str) -> &str {
-        self.all(name).next().unwrap_or_default()
     }
 }
 

@@ -22,6 +22,12 @@ pub const ACTIONS_KEPT: usize = 5000;
 pub const REFUSALS_KEPT: usize = 1000;
 /// Refusals of the same user and command within this time share one entry with a count.
 pub const ONE_ENTRY: SignedDuration = SignedDuration::from_secs(60);
+/// The verb of a consent that is not part of a command.
+pub const CONSENT: &str = "consent";
+/// The verb of the result of a validation or resynchronization.
+pub const VALIDATED: &str = "validated";
+/// The verb of the result of a dry run.
+pub const DRY_RUN: &str = "dry run";
 /// Longest text of an entry; longer ones are cut.
 const TEXT_BYTES: usize = 400;
 /// How many of the newest refusals are searched for an entry to add to.

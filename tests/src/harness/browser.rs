@@ -110,11 +110,28 @@ impl Browser {
     /// Activates the button, link or checkbox with this label with the keyboard, as soon as it appears.
     pub async fn press(&self, label: &str) -> Result<()> {
         self.shows(label).await?;
-        let path = format!("(//a | //button)[.='{label}'] | //label[normalize-space()='{label}']/input");
-        let found = self.call("/element", Some(json!({ "using": "xpath", "value": path }))).await?;
-        let id = found.as_object().and_then(|found| found.values().next()?.as_str()).context("no element")?;
+        let path = format!(
+            "(//a | //button)[.='{label}' or .='{label}…'] | //label[normalize-space()='{label}']/input"
+        );
+        let id = self.find(&path).await?;
         let key = if self.call(&format!("/element/{id}/name"), None).await? == "input" { " " } else { ENTER };
         self.call(&format!("/element/{id}/value"), Some(json!({ "text": key }))).await.map(drop)
+    }
+
+    /// Replaces the text of an input field with the keyboard.
+    pub async fn fill(&self, name: &str, text: &str) -> Result<()> {
+        let id = self.find(&format!("//input[@name='{name}']")).await?;
+        self.call(&format!("/element/{id}/clear"), Some(json!({}))).await?;
+        self.call(&format!("/element/{id}/value"), Some(json!({ "text": text }))).await.map(drop)
+    }
+
+    /// Waits until an element matches the XPath expression, and returns its id.
+    pub async fn find(&self, path: &str) -> Result<String> {
+        let found = || async {
+            let found = self.call("/element", Some(json!({ "using": "xpath", "value": path }))).await?;
+            Ok(found.as_object().and_then(|found| found.values().next()?.as_str()).map(str::to_owned))
+        };
+        eventually_every(Duration::from_millis(300), path, PAGE_TIMEOUT, found).await
     }
 
     /// A screenshot of the window, as PNG.

@@ -142,6 +142,11 @@ async fn from_15_to_18_resumes_and_removes_bloat() -> Result<()> {
         until_copied(&scenario, percent).await?;
         scenario.fleet.restart_agent(victim).await?;
     }
+    eventually("the status to show the table", LIMIT, || async {
+        let shown = scenario.fleet.pgleap_ok(&["status", "ledger"]).await?;
+        Ok(shown.lines().position(|line| line.contains("shop.bloated: ") && line.contains("/s, about ")))
+    })
+    .await?;
     scenario.leader(Side::New).kill().await?;
     scenario.fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
     scenario.fleet.wait_done(LIMIT).await?;
@@ -200,6 +205,16 @@ async fn check_finds_obstacles_and_cancel_leaves_nothing() -> Result<()> {
         .fleet
         .wait_for("the first rows", LIMIT, |status| {
             status.steps.iter().flat_map(|step| &step.progress).any(|progress| !progress.details.is_empty())
+        })
+        .await?;
+    scenario
+        .fleet
+        .wait_for("the guard's figures", LIMIT, |status| {
+            status
+                .wal
+                .iter()
+                .flat_map(|wal| &wal.kept)
+                .any(|kept| kept.bytes > 0 && kept.slots.iter().any(|slot| slot.database == "shop"))
         })
         .await?;
     scenario.cancel().await?;
@@ -270,7 +285,56 @@ async fn rehearsal_survives_the_network_and_both_old_servers() -> Result<()> {
     fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
     let ran = rehearsal.end(LIMIT).await?;
     ensure!(ran.code == 0, "{}", ran.text());
+    let report = fleet.pgleap_ok(&["report", "ledger"]).await?;
+    ensure!(
+        ["ledger (rehearsal)", "no differences", "expected pause"].iter().all(|part| report.contains(part)),
+        "{report}"
+    );
     scenario.nothing_of_the_new_cluster()?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn to_icu_stops_at_a_rejected_row_and_finds_reordered_values() -> Result<()> {
+    let mut options = Options { latin1: true, ..switching::options(&[]) };
+    options.fleet.old.checksums = false;
+    let mut scenario =
+        begin(options, &[("encoding", "UTF8"), ("locale_provider", "icu"), ("locale", "en-US")]).await?;
+    scenario.fleet.file.new_settings.push(("enable_checksums".into(), "true".into()));
+    scenario.fleet.apply().await?;
+    let (fleet, old, new) = (&scenario.fleet, scenario.leader(Side::Old), scenario.leader(Side::New));
+    // Uppercase letters sort first only in the old locale.
+    old.execute(
+        "shop",
+        "CREATE TABLE words (word text PRIMARY KEY CHECK (word < 'b')); INSERT INTO words VALUES ('Z')",
+    )
+    .await?;
+    let cases = [
+        ("jsonb", r#"{"é": [1, 2, 3, 4], "ab": 0}"#, r#"{"é": [1, 3, 2, 4], "ab": 0}"#),
+        ("jsonb", r#"{"é": {"x": 1}, "ab": {"x": 2}}"#, r#"{"é": {"x": 2}, "ab": {"x": 1}}"#),
+        ("tsvector", "é:1,3 z:2,4", "é:1,4 z:2,3"),
+        ("text", "é", "Ã©"),
+    ];
+    for (at, (kind, value, _)) in cases.iter().enumerate() {
+        old.execute("shop", &format!("CREATE TABLE case{at} (id int PRIMARY KEY, value {kind}); INSERT INTO case{at} VALUES (1, '{value}')")).await?;
+    }
+    scenario.start().await?;
+    let stopped = fleet.wait_stopped("the rejected row", LIMIT).await?;
+    ensure!(stopped.reason.contains("words_word_check"), "{}", stopped.reason);
+    old.execute("shop", "UPDATE words SET word = 'A'").await?;
+    fleet.pgleap_ok(&["retry", "ledger"]).await?;
+    fleet.wait_done(LIMIT).await?;
+    let found = "SELECT concat_ws(' ', datlocprovider, current_setting('data_checksums'), (TABLE words)) FROM pg_database WHERE datname = 'shop'";
+    let found = new.until("shop", found).await?;
+    ensure!(found == "i on A", "{found}");
+
+    for (at, (_, _, other)) in cases.iter().enumerate() {
+        switching::repair(new, "shop", &format!("UPDATE case{at} SET value = '{other}'")).await?;
+    }
+    let ran = fleet.pgleap(&["validate", "ledger", "--tables", "case*"]).await?;
+    ensure!(fleet.pgleap_ok(&["report", "ledger"]).await?.contains("4 tables differ"), "{}", ran.text());
+    fleet.pgleap_ok(&["resync", "ledger", "--tables", "case*"]).await?;
     scenario.fleet.passed();
     Ok(())
 }

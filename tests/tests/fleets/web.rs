@@ -3,7 +3,9 @@
 //! Verifies that:
 //! - a login link works once;
 //! - the page leads from `start` through a stop, a switchover and a rollback to `finish`;
-//! - it keeps updating when the Raft leader is killed;
+//! - it keeps updating when the Raft leader is killed, and keeps its charts;
+//! - it tells healthy, lagging and unknown apart, shifts reads, shows differences and repairs them;
+//! - the report has the pauses, validations and consents;
 //! - the server refuses every action of a viewer, a form without its token, and an outdated confirmation;
 //! - the page fits a phone, and works without scripts;
 //! - sessions can be revoked;
@@ -37,6 +39,10 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     let cache = "CREATE UNLOGGED TABLE cache (v text); ALTER TABLE cache ALTER v SET STORAGE PLAIN; \
         INSERT INTO cache SELECT repeat('x', 5000) FROM generate_series(1, 9000)";
     scenario.leader(Side::Old).execute("shop", cache).await?;
+    scenario
+        .leader(Side::Old)
+        .execute("shop", r#"CREATE TABLE "<b>&" (id int PRIMARY KEY); INSERT INTO "<b>&" VALUES (1)"#)
+        .await?;
     scenario.load(ledger::Options::light(20.0)).await?;
     let receiver = declare_receivers(&scenario.fleet).await?;
     let browser = Browser::start(&scenario.fleet.base).await?;
@@ -57,9 +63,15 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     start_until_ready(&scenario.fleet, &browser, &receiver).await?;
 
     notified(&receiver, &["stopped", "gate-reached"]).await?;
+    tells_states_apart(&mut scenario, &browser).await?;
+    shifts_reads_and_repairs(&scenario, &browser).await?;
+    let history_start = "document.querySelector('.ticks span').textContent";
+    let before = browser.value(history_start).await?;
     scenario.fleet.pgleap_ok(&["members", "transfer", "--to", &(member % 3 + 1).to_string()]).await?;
     ensure!(scenario.fleet.kill_leader().await? != member, "the page's own coordinator was the leader");
     switch_over_and_roll_back(&scenario, &browser, &page).await?;
+    browser.open(&page).await?;
+    ensure!(browser.value(history_start).await? == before, "the charts were lost with the leader");
     viewer_is_read_only(&scenario.fleet, &browser, &page, member).await?;
 
     browser.emulate("setScriptExecutionDisabled", json!({ "value": true })).await?;
@@ -68,8 +80,13 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     browser.shows("writes on 15").await?;
     browser.open(&format!("{page}/finish")).await?;
     scenario.fleet.pgleap_ok(&["switchover", "ledger", "--accept", "unlogged-tables"]).await?;
+    browser.fill("cluster", "ledger").await?;
     browser.press("Finish on PostgreSQL 15").await?;
     browser.shows("since this page was loaded").await?;
+    browser.fill("cluster", "ledge").await?;
+    browser.press("Finish on PostgreSQL 18").await?;
+    browser.shows("not the name of this cluster").await?;
+    browser.fill("cluster", "ledger").await?;
     browser.press("Finish on PostgreSQL 18").await?;
     notified(
         &receiver,
@@ -78,6 +95,8 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     .await?;
     browser.open(&page).await?;
     browser.shows("PostgreSQL 18 serves clients").await?;
+    reports(&scenario.fleet, &browser).await?;
+    browser.open(&page).await?;
     browser.press("Log out").await?;
     browser.shows("You are not logged in").await?;
 
@@ -90,22 +109,113 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     Ok(())
 }
 
-/// Opens the confirmation of an action, submits it, and accepts what the refusal names.
-async fn submit_and_accept(browser: &Browser, label: &str, what: &str) -> Result<()> {
-    browser.press(label).await?;
-    browser.shows(&format!("{label}?")).await?;
-    browser.press(label).await?;
-    browser.press(&format!("Accept {what}")).await
+fn has_all(text: &str, parts: &[&str]) -> Result<()> {
+    let missing = Vec::from_iter(parts.iter().filter(|part| !text.contains(**part)));
+    ensure!(missing.is_empty(), "{missing:?} not in: {text}");
+    Ok(())
+}
+
+async fn tells_states_apart(scenario: &mut Scenario, browser: &Browser) -> Result<()> {
+    let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
+    old.execute("shop", "SELECT pg_create_logical_replication_slot('search', 'pgoutput')").await?;
+    browser.shows("slot search in shop").await?;
+    browser.find("//div[@class='charts'][count(.//li/strong[. != 'no data' and . != '0/s']) = 8]").await?;
+    has_all(
+        &browser.shows("before switchover, healthy").await?,
+        &[&format!(":{}", new.port), "n2 standby", "replication to 18"],
+    )?;
+    pictures(&scenario.fleet, browser, "healthy").await?;
+    old.execute("shop", "SELECT pg_drop_replication_slot('search')").await?;
+
+    let lock = new.connect("shop").await?;
+    lock.batch_execute(r#"BEGIN READ WRITE; LOCK TABLE "<b>&""#).await?;
+    old.execute("shop", r#"INSERT INTO "<b>&" VALUES (2)"#).await?;
+    old.execute("shop", "SELECT pg_logical_emit_message(true, 'filler', repeat('x', 20000000))").await?;
+    browser.find("//figure[.//h3='Lag in bytes']//li/strong[contains(., 'MB')]").await?;
+    has_all(&browser.shows("before switchover, lagging").await?, &["! Wait"])?;
+    pictures(&scenario.fleet, browser, "lagging").await?;
+    lock.batch_execute("ROLLBACK").await?;
+
+    scenario.fleet.kill_agent("n1");
+    browser.find("//figure[.//h3='Lag in bytes']//li/strong[. = 'no data']").await?;
+    has_all(
+        &browser.shows("before switchover, state unknown").await?,
+        &["n1 state unknown", "cannot be confirmed"],
+    )?;
+    pictures(&scenario.fleet, browser, "unknown").await?;
+    scenario.fleet.start_agent("n1").await?;
+    browser.shows("before switchover, healthy").await.map(drop)
+}
+
+async fn shifts_reads_and_repairs(scenario: &Scenario, browser: &Browser) -> Result<()> {
+    browser.press("Shift reads").await?;
+    browser.fill("percent", "30").await?;
+    browser.press("Shift reads").await?;
+    has_all(&browser.shows("30% of reads").await?, &["70% of reads"])?;
+
+    let (fleet, new) = (&scenario.fleet, scenario.leader(Side::New));
+    switching::repair(new, "shop", r#"DELETE FROM "<b>&"; CREATE INDEX extra ON "<b>&" (id)"#).await?;
+    browser.press("Compare schemas").await?;
+    has_all(&browser.shows("Schema differences").await?, &["<b>&", "extra", "absent"])?;
+    pictures(fleet, browser, "differences").await?;
+    browser.press("ledger").await?;
+    ensure!(fleet.pgleap(&["validate", "ledger", "--tables", "<b>&"]).await?.code == 7);
+    browser.shows("1 table differs").await?;
+    browser.press("Resynchronize…").await?;
+    browser.find("//input[@value='shop.<b>&']").await?;
+    for (table, result) in [
+        ("*", "For wildcards"),
+        ("nothing", "no replicated table matches"),
+        ("shop.<b>&", "Validated 2 rows in 1 table"),
+    ] {
+        browser.fill("table", table).await?;
+        browser.press("Resynchronize a table").await?;
+        browser.shows(result).await?;
+    }
+    browser.find("//p[contains(., 'in 1 table')]/strong[. = 'no differences']").await?;
+    ensure!(new.until("shop", r#"SELECT count(*) FROM "<b>&""#).await? == "2");
+    Ok(())
+}
+
+async fn reports(fleet: &Fleet, browser: &Browser) -> Result<()> {
+    let markdown = fleet.pgleap_ok(&["report", "ledger"]).await?;
+    let section = |name: &str| markdown.split("## ").find(|part| part.starts_with(name)).unwrap_or_default();
+    has_all(
+        section("Pauses"),
+        &["Switched to the old cluster: clients waited", "Aborted", "expected pause"],
+    )?;
+    has_all(section("Validation"), &["step replicate.validate", "1 table differs (shop: shop.&lt;b>&amp;)"])?;
+    has_all(section("Consents"), &["operator alice | start --accept-warnings", "accepted: unlogged-tables"])?;
+    has_all(
+        section("Timeline"),
+        &["Phase “upgrade” started and took", "PGL-2129", "The operation finished"],
+    )?;
+    browser.press("Report").await?;
+    browser.shows("Consents").await?;
+
+    let (html, file) =
+        (fleet.pgleap_ok(&["report", "ledger", "--html"]).await?, fleet.base.join("report.html"));
+    ensure!(["href=", "src=", "url(", "<script"].iter().all(|reference| !html.contains(reference)), "{html}");
+    fleet.base.user.write(&file, &html, 0o644)?;
+    browser.open(&format!("file://{}", file.display())).await?;
+    has_all(&browser.shows("Client latency").await?, &["shop.<b>&", "accepted: unlogged-tables"])?;
+    pictures(fleet, browser, "report").await
 }
 
 async fn start_until_ready(fleet: &Fleet, browser: &Browser, receiver: &Receiver) -> Result<()> {
     fleet.fail("n1", &format!("{}@upgrade.analyze", STEP_FAILPOINTS[3]))?;
     let start = "Start the upgrade to PostgreSQL 18";
-    submit_and_accept(browser, start, "warnings").await?;
+    browser.press(start).await?;
+    browser.shows(&format!("{start}?")).await?;
+    browser.press(start).await?;
+    browser.press("Accept warnings").await?;
     browser.press(start).await?;
     browser.shows("pgleap retry ledger").await?;
     browser.shows("[PGL-2129]").await?;
-    picture(fleet, browser, "stopped", (1280, 800), "dark").await?;
+    pictures(fleet, browser, "stopped").await?;
+    browser.value("document.querySelector('.dots [title^=Upgrade]').click()").await?;
+    browser.shows("Upgrade Complete").await?;
+    browser.press("ledger").await?;
     browser.press("Retry").await?;
     browser.shows("Retry?").await?;
     notified(receiver, &["stopped"]).await?;
@@ -119,25 +229,37 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "unlogged-tables"]).await?;
     ensure!(ran.code == 6, "{}", ran.text());
     browser.shows("aborted: ").await?;
-    browser.shows("--accept unlogged-tables").await?;
+    browser.shows("before switchover, healthy").await?;
 
-    submit_and_accept(browser, FORWARD, "unlogged-tables").await?;
+    browser.press(FORWARD).await?;
+    let shown = browser.shows("estimated by this dry run").await?;
+    has_all(&shown, &["Through PgBouncer", "They are disconnected", "compared just now"])?;
+    pictures(fleet, browser, "checklist").await?;
+    browser.press("Accept unlogged-tables").await?;
     browser.press(FORWARD).await?;
     browser.shows("pgleap reverse ledger").await?;
     ensure!(scenario.open_sides().await == [Side::New], "the writes have not moved");
-    browser.shows("a switchover allows").await?;
-    picture(fleet, browser, "operation", (1280, 704), "light").await?;
-    picture(fleet, browser, "phone", (360, 900), "dark").await?;
+    browser.find("//figure[.//h3='Client latency']/p[starts-with(., 'Median')]").await?;
+    has_all(
+        &browser.shows("switched over, healthy").await?,
+        &["replication to 15", "Operator alice requested switching writes"],
+    )?;
+    ensure!(browser.value("document.querySelectorAll('.first').length").await? == 0, "Finish is suggested");
+    pictures(fleet, browser, "switched").await?;
 
-    submit_and_accept(browser, BACK, "unlogged-tables").await?;
+    browser.open(&format!("{page}/reverse?accept=unlogged-tables")).await?;
+    browser.shows("as measured last time").await?;
+    ensure!(browser.value("document.querySelector(':checked')").await?.is_null(), "a link gave a consent");
     browser.press("Dry run").await?;
+    browser.shows("estimated by this dry run").await?;
+    browser.press("Accept unlogged-tables").await?;
     let shown = browser.shows("Expected: about").await?;
     ensure!(
         shown.matches(pgleap_proto::timing::part_name("fence")).count() >= 2,
         "expected and measured, with their parts: {shown}"
     );
     ensure!(scenario.open_sides().await == [Side::New], "a dry run has moved the writes");
-    picture(fleet, browser, "dry-run", (1280, 760), "dark").await?;
+
     fleet.hold(COORDINATOR, "switchover.decided")?;
     browser.press(BACK).await?;
     eventually("the page to count waiting clients", SWITCHOVER_TIMEOUT, || async {
@@ -163,12 +285,27 @@ async fn viewer_is_read_only(fleet: &Fleet, browser: &Browser, page: &str, membe
     browser.open(&fleet.web_link("viewer", member).await?).await?;
     browser.press("Log in as viewer victor").await?;
     browser.shows("writes on 15").await?;
-    picture(fleet, browser, "fleet", (1280, 400), "light").await?;
-    let verbs = ["start", "hold", "proceed", "retry", "switchover", "reverse", "finish", "cancel"];
+    pictures(fleet, browser, "fleet").await?;
+    let verbs = [
+        "start",
+        "hold",
+        "proceed",
+        "retry",
+        "switchover",
+        "reverse",
+        "finish",
+        "cancel",
+        "switch-reads",
+        "diff",
+        "resync",
+    ];
     for (verb, button) in
-        verbs.map(|verb| (verb, ".first")).into_iter().chain([("switchover", "[name=dry-run]")])
+        verbs.map(|verb| (verb, "#confirm")).into_iter().chain([("switchover", "[name=dry-run]")])
     {
         browser.open(&format!("{page}/{verb}")).await?;
+        browser
+            .value("document.querySelectorAll('[required]').forEach(input => input.value ||= 'ledger')")
+            .await?;
         browser.value(&format!("document.querySelector('{button}').click()")).await?;
         browser.shows("[PGL-8006]").await.context(verb)?;
     }
@@ -182,23 +319,25 @@ async fn viewer_is_read_only(fleet: &Fleet, browser: &Browser, page: &str, membe
     browser.shows("You are not logged in").await.map(drop)
 }
 
-/// Saves a screenshot, and verifies that the page does not overflow horizontally.
-async fn picture(
-    fleet: &Fleet,
-    browser: &Browser,
-    name: &str,
-    (width, height): (u64, u64),
-    scheme: &str,
-) -> Result<()> {
-    let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": true });
-    browser.emulate("setDeviceMetricsOverride", size).await?;
-    let features = json!([{ "name": "prefers-color-scheme", "value": scheme }, { "name": "prefers-reduced-motion", "value": "reduce" }]);
-    browser.emulate("setEmulatedMedia", json!({ "features": features })).await?;
+/// Saves the whole page as on a phone and on a laptop, and verifies that it does not overflow horizontally.
+async fn pictures(fleet: &Fleet, browser: &Browser, name: &str) -> Result<()> {
     let directory = fleet.base.binaries.target_dir().join("pictures");
     std::fs::create_dir_all(&directory)?;
-    std::fs::write(directory.join(format!("{name}.png")), browser.picture().await?)?;
-    let needed = browser.value("document.documentElement.scrollWidth").await?;
-    ensure!(needed == width, "{name} needs {needed} pixels of {width}");
+    for (width, scheme) in [(360, "dark"), (1280, "light")] {
+        let features = json!([{ "name": "prefers-color-scheme", "value": scheme }, { "name": "prefers-reduced-motion", "value": "reduce" }]);
+        browser.emulate("setEmulatedMedia", json!({ "features": features })).await?;
+        let resize = |height| {
+            browser.emulate(
+                "setDeviceMetricsOverride",
+                json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": true }),
+            )
+        };
+        resize(json!(600)).await?;
+        resize(browser.value("document.body.offsetHeight").await?).await?;
+        std::fs::write(directory.join(format!("{name}-{width}.png")), browser.picture().await?)?;
+        let needed = browser.value("document.documentElement.scrollWidth").await?;
+        ensure!(needed == width, "{name} needs {needed} pixels of {width}");
+    }
     Ok(())
 }
 

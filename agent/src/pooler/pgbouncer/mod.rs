@@ -28,6 +28,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::join_all;
 use pgleap_proto::agent::PoolerLogins;
+use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::PgBouncer;
 
@@ -270,6 +271,15 @@ pub async fn server_pids(definition: &PgBouncer) -> Result<Vec<i32>> {
 
 #[async_trait]
 impl Driver for PgBouncerDriver {
+    async fn stats(&mut self, ends: &Ends) -> Result<PoolerStatsReply> {
+        let aliases = self.aliases(ends).await?;
+        super::console::totals(
+            &self.control().await?.run("SHOW STATS").await?,
+            &aliases,
+            ("total_xact_time", 1e-6),
+        )
+    }
+
     async fn waiting(&mut self) -> Result<u32> {
         status::held(self.control().await?).await
     }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_proto::agent::PoolerLogins;
+use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::traffic::PgCat;
 use tokio::time::Instant;
 
@@ -223,6 +224,16 @@ impl PgCatDriver {
 
 #[async_trait]
 impl Driver for PgCatDriver {
+    async fn stats(&mut self, ends: &Ends) -> Result<PoolerStatsReply> {
+        let aliases = self.aliases(ends).await?;
+        // PgCat does not measure the time of transactions.
+        super::console::totals(
+            &self.control().await?.run("SHOW STATS").await?,
+            &aliases,
+            ("total_query_time", 1e-3),
+        )
+    }
+
     async fn waiting(&mut self) -> Result<u32> {
         let pools = self.control().await?.run("SHOW POOLS").await?;
         Ok(pools.iter().filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())

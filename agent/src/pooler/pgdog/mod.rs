@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_proto::agent::PoolerLogins;
+use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::traffic::PgDog;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
@@ -187,6 +188,11 @@ impl PgDogDriver {
 
 #[async_trait]
 impl Driver for PgDogDriver {
+    async fn stats(&mut self, ends: &Ends) -> Result<PoolerStatsReply> {
+        let aliases = self.aliases(ends).await?;
+        super::console::totals(&self.run("SHOW STATS").await?, &aliases, ("total_xact_time", 1e-3))
+    }
+
     async fn waiting(&mut self) -> Result<u32> {
         // Clients held by maintenance mode are not counted in `cl_waiting` of the pools.
         let clients = self.run("SHOW CLIENTS").await?;

@@ -4,11 +4,12 @@ use maud::{Markup, html};
 use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount, StatusReply};
 use pgleap_proto::states::{OperationState, WaveState};
 
-use super::{Refresh, badge, needs_attention, page, path, prose};
+use super::state::{badge, explanation, needs_attention};
+use super::{Refresh, page, path, prose};
 use crate::api::seconds_left;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
-use pgleap_core::codes::with_code;
+
 use pgleap_core::format;
 
 /// With more clusters, each one gets a small tile.
@@ -66,7 +67,7 @@ fn tile(status: &OperationStatus) -> Markup {
                     @if let Some(left) = seconds_left(status) { ", ready for switchover in about " (format::seconds(left)) }
                 }
             }
-            p class="why" { (prose(&with_code(&status.reason, &status.code))) (status.over) }
+            p class="why" { (prose(&explanation(status))) }
         }
     }
 }

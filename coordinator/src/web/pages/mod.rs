@@ -1,25 +1,60 @@
 //! Renders pages from the status. `maud` escapes every text. A page works without its script, which only replaces
 //! the parts that have changed.
 
+mod charts;
+mod checklist;
+mod data;
 mod fleet;
+mod journey;
+mod log;
 mod operation;
 mod pauses;
 mod question;
+mod report;
+mod state;
+mod topology;
+
+use std::sync::Arc;
 
 use hyper::StatusCode;
+use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
-use pgleap_common::tls::Peer;
+use pgleap_common::tls::{Peer, Role};
+use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::state::Operation;
 use pgleap_proto::fleet::{OperationStatus, PageReply};
-use pgleap_proto::states::OperationState;
+use pgleap_proto::traffic::Neighbors;
 
 pub(super) use fleet::fleet;
+pub(super) use log::log;
 pub(super) use operation::operation;
 pub(super) use question::question;
+pub(super) use report::{report, report_file};
 
+use super::actions::{Action, situation};
 use super::login::Visitor;
+use crate::history::Sample;
 
 /// What the page shows as the state of a cluster without an operation.
 pub(super) const NOT_STARTED: &str = "not started";
+
+/// Everything that the pages of one cluster show.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    pub status: OperationStatus,
+    pub operation: Option<Arc<Operation>>,
+    pub topology: Option<TrafficTopology>,
+    /// Those of the primary that accepts writes. `None`: unknown.
+    pub neighbors: Option<Neighbors>,
+    pub samples: Vec<Sample>,
+    pub now: Timestamp,
+}
+
+impl Cluster {
+    fn major(&self, side: Side) -> u32 {
+        if side == Side::New { self.status.new_major } else { self.status.old_major }
+    }
+}
 
 /// Whether a page keeps itself up to date.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,27 +129,32 @@ pub(super) fn path(status: &OperationStatus) -> String {
     format!("/clusters/{}", status.cluster)
 }
 
-fn needs_attention(status: &OperationStatus) -> bool {
-    status.needs_attention || status.is(OperationState::Stopped)
+fn url(path: &str, query: &[(&str, &str)]) -> String {
+    format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(query).finish())
 }
 
-fn badge(status: &OperationStatus) -> Markup {
-    use OperationState::{Cancelling, Finished, Finishing, Running, Switching, Waiting};
-    let tone = match status.state() {
-        _ if needs_attention(status) => "bad",
-        // Its health is not known yet.
-        Some(Waiting) if !status.idle => "busy",
-        Some(Waiting | Finished) => "good",
-        Some(Running | Switching | Finishing | Cancelling) => "busy",
-        _ => "idle",
-    };
+/// For operators: the link to an action's confirmation. With `at_once`, it posts the action as a dry run instead.
+fn button(visitor: &Visitor, status: &OperationStatus, action: Action, at_once: bool) -> Markup {
+    let (target, label) =
+        (format!("{}/{}", path(status), action.verb()), action.label_and_consequence(status).0);
+    let is_primary = matches!(action, Action::Start | Action::Retry | Action::Proceed)
+        || action == Action::Switchover && state::Health::of(status) == state::Health::Good;
     html! {
-        span class={ "badge " (tone) } {
-            @if status.rehearsal { "rehearsal, " }
-            (status.state)
-            @if status.needs_attention { ", needs attention" }
-            @if !status.held.is_empty() { ", held" }
+        @if visitor.peer.role == Role::Operator {
+            @if at_once {
+                form method="post" action=(target) {
+                    (hidden_fields(visitor, status))
+                    button.first[is_primary] name="dry-run" value="yes" { (label) "…" }
+                }
+            } @else { a.button.first[is_primary] href=(target) { (label) "…" } }
         }
+    }
+}
+
+fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Markup {
+    html! {
+        input type="hidden" name="token" value=(visitor.form_token);
+        input type="hidden" name="situation" value=(situation(status));
     }
 }
 

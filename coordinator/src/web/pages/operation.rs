@@ -1,55 +1,61 @@
-//! One cluster: what to do next, phases and steps, the old and the new cluster, the pauses, and the events.
+//! The page of one cluster, in the order of a decision: the state and the actions, then the evidence.
 
 use maud::{Markup, html};
-use pgleap_common::tls::Role;
-use pgleap_common::units::{bytes, count};
-use pgleap_proto::fleet::{NodeStatus, OperationStatus, PageReply, StepStatus};
-use pgleap_proto::states::{DatabaseState, OperationState, StepState};
-
-use super::pauses::pauses;
-use super::{Refresh, badge, lines, needs_attention, page, path, prose, time};
-use crate::api::seconds_left;
-use crate::web::actions::{Action, has_moved};
-use crate::web::login::Visitor;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
-use pgleap_core::state::events::Events;
+use pgleap_core::plan::Phase;
+use pgleap_proto::fleet::{OperationStatus, PageReply};
+use pgleap_proto::states::{DatabaseState, OperationState};
+
+use super::charts::charts;
+use super::checklist::{checklist, measured_pause};
+use super::data::data;
+use super::journey::journey;
+use super::log::events;
+use super::pauses::pauses;
+use super::state::{Health, badge, explanation, needs_attention, words};
+use super::topology::topology;
+use super::{Cluster, Refresh, button, lines, page, path, prose};
+use crate::web::actions::{Action, has_moved, majors};
+use crate::web::login::Visitor;
+use crate::web::sentences::is_notable;
 
 /// How many of the newest events the page shows.
-const EVENTS: usize = 12;
+const EVENTS: usize = 8;
+/// More would push the buttons off the screen.
+const MAX_EVIDENCE_LINES: usize = 5;
 
-pub(in crate::web) fn operation(
-    visitor: &Visitor,
-    status: &OperationStatus,
-    events: Option<&Events>,
-) -> PageReply {
-    let active = !status.steps.is_empty() && status.over.is_empty();
+pub(in crate::web) fn operation(visitor: &Visitor, cluster: &Cluster, range: &str) -> PageReply {
+    let status = &cluster.status;
+    let active = cluster.operation.as_ref().filter(|operation| operation.is_upgrading());
     // The parts keep their places, so that the script replaces none because another one has appeared.
     let main = html! {
-        h1 { (status.cluster) " " span class="dim" { (status.old_major) " → " (status.new_major) } " " (badge(status)) }
-        (next(visitor, status))
-        section { @if active { (phases(status)) } }
-        div class="columns" { @if active { (side(status, false)) (side(status, true)) (health(status)) } }
-        section { (pauses(status, None)) }
+        div class="heading" {
+            h1 { (status.cluster) " " span class="dim" { (status.old_major) " → " (status.new_major) } " " (badge(status)) }
+            @if cluster.operation.is_some() { nav { a href={ (path(status)) "/log" } { "All events" } a href={ (path(status)) "/report" } { "Report" } } }
+        }
+        div class="columns" {
+            (decision(visitor, status))
+            section { @if active.is_some() { (topology(cluster)) } }
+        }
         section {
-            @if let Some(events) = events {
-                h2 { "Events " span class="dim" { "UTC" } }
-                ul class="rows" {
-                    @for event in events.iter().rev().take(EVENTS) {
-                        li {
-                            (time(&event.at.to_string())) " " strong { (event.kind) } " " (event.step) " "
-                            (with_code(&event.message, &events.code(event))) " "
-                            span class="dim" { (event.by) }
-                        }
-                    }
-                }
-            }
+            (charts(cluster, Some(range)))
+            @for lines in format::apply_rates(&status.apply_rates) { p class="dim" { "Applying " (lines.join("; ")) } }
+            @if let Some(wal) = &status.wal { p class="dim" { (format::kept_wal(wal)) (format::observed(wal.age_seconds)) } }
+        }
+        section { @if !status.steps.is_empty() { (journey(status)) } }
+        div class="columns" {
+            section { @if active.is_some_and(|operation| operation.phase() >= Some(Phase::Replicate)) { (data(visitor, status)) } }
+            section { (pauses(status, None)) }
+        }
+        section {
+            @if let Some(operation) = &cluster.operation { (events(operation, operation.events.iter().rev().filter(|event| is_notable(event)).take(EVENTS))) }
         }
     };
-    page(&format!("{} {}", status.cluster, status.state), Some(visitor), Refresh::Live, main)
+    page(&format!("{}: {}", status.cluster, words(status)), Some(visitor), Refresh::Live, main)
 }
 
-fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
+fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
     let switchover = status.traffic.as_ref().and_then(|traffic| traffic.switchover.as_ref());
     let is_blocker = |message: &str| {
         status
@@ -60,11 +66,21 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
     };
     // Reminders with a value of `--accept` are among the blockers.
     let tasks = status.reminders.iter().filter(|reminder| reminder.accept.is_empty());
+    // A dry run takes seconds, so it precedes the confirmation only if nothing else can tell the pause.
+    let needs_dry_run = measured_pause(status).is_none() && Health::of(status) == Health::Good;
+    let can_shift_reads = Action::next_move(status).is_some()
+        && status.traffic.as_ref().is_some_and(|traffic| !traffic.balancers.is_empty());
     html! {
         section.attention[needs_attention(status)] {
+            h2 { @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0) } }
             div {
-                p { (prose(&with_code(&status.reason, &status.code))) (status.over) }
-                (lines(&status.evidence))
+                p { (prose(&explanation(status))) }
+                @if status.is(OperationState::Running) {
+                    p { "Phase " (status.phase) ": " (status.steps_done) " of " (status.steps_total) " steps are done." }
+                    progress aria-label="steps done" value=(status.steps_done) max=(status.steps_total) {}
+                }
+                @if status.evidence.len() > MAX_EVIDENCE_LINES { details { summary { "Details" } (lines(&status.evidence)) } }
+                @else { (lines(&status.evidence)) }
                 @if let Some(switchover) = switchover {
                     (lines(&switchover.waiting))
                     @if let Some(held) = format::held_clients(&switchover.clients) { p { strong { "Clients " (held) } } }
@@ -75,141 +91,20 @@ fn next(visitor: &Visitor, status: &OperationStatus) -> Markup {
                 @for one in status.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
                     p { strong { "Database " (one.name) ": " } (one.description) }
                 }
-                @if !status.blockers.is_empty() {
-                    p { strong { @if has_moved(status) { "Rollback" } @else { "Switchover" } " blockers:" } }
-                    (lines(&status.blockers.iter().flat_map(format::blocker_lines).collect::<Vec<_>>()))
+                @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) { p { strong { "To do: " } (prose(left)) } }
+            }
+            div {
+                @if status.is(OperationState::Waiting) {
+                    h3 { @if has_moved(status) { "Ready to roll back?" } @else { "Ready to switch over?" } }
+                    (checklist(status, None, None))
                 }
-                @if !status.deferred_checks.is_empty() {
-                    p class="dim" { "Checked only by a switchover or dry run: " (status.deferred_checks.join(", ")) }
-                }
-                @if let Some(ages) = format::check_ages(status) { p class="dim" { "Last checks: " (ages) } }
-                @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) {
-                    p { strong { "To do: " } (prose(left)) }
-                }
-                // It says on which condition each command is right.
-                @if needs_attention(status) || status.is(OperationState::Queued) { p { strong { "Next: " } code { (status.next) } } }
             }
             ul class="actions" {
-                @for (at, action) in Action::offered(status).into_iter().enumerate() {
-                    li {
-                        @if visitor.peer.role == Role::Operator {
-                            a.button.first[at == 0 && action != Action::Hold] href={ (path(status)) "/" (action.verb()) } {
-                                (action.label_and_consequence(status).0)
-                            }
-                        }
-                        " " code { "pgleap " (action.verb()) " " (status.cluster) }
-                    }
+                @for action in Action::offered(status).into_iter().chain(can_shift_reads.then_some(Action::Reads)) {
+                    li { (button(visitor, status, action, action == Action::Switchover && needs_dry_run)) }
                 }
             }
-        }
-    }
-}
-
-fn phases(status: &OperationStatus) -> Markup {
-    let in_progress = |step: &&StepStatus| {
-        !matches!(step.state(), Some(StepState::Pending | StepState::Done | StepState::Undone))
-    };
-    html! {
-        ol class="phases" {
-            @for steps in status.steps.chunk_by(|one, next| one.phase == next.phase) {
-                @let name = steps.first().map_or("", |step| &step.phase);
-                @let done = steps.iter().filter(|step| step.is(StepState::Done)).count();
-                li.done[done == steps.len()].now[steps.iter().any(|step| in_progress(&step))] {
-                    strong { (name) } " " (done) " of " (steps.len())
-                    @if let Some(took) = status.phases.iter().find(|phase| phase.name == name) { " · " (format::seconds(took.seconds)) }
-                    div class="dots" aria-hidden="true" { @for step in steps { i class=(step.state) title=(step.title) {} } }
-                }
-            }
-        }
-        p { @if let Some(left) = seconds_left(status) { "Ready for switchover in about " (format::seconds(left)) ", based on the previous operation." } }
-        ul class="rows" { @for one in status.steps.iter().filter(in_progress) { (step(one)) } }
-        details {
-            summary { "All " (status.steps_total) " steps" }
-            ul class="rows" { @for one in &status.steps { (step(one)) } }
-        }
-    }
-}
-
-fn step(step: &StepStatus) -> Markup {
-    html! {
-        li {
-            strong { (step.state) } " " (step.title) " "
-            span class="dim" { "on " (step.host) @if !step.is(StepState::Pending) { ", " (format::seconds(step.seconds)) } }
-            @if let Some(progress) = &step.progress {
-                @if progress.total > 0 { progress aria-label=(step.title) value=(progress.done) max=(progress.total) {} }
-                " " (format::amount(progress.done, progress.total, &progress.unit)) " " (progress.message)
-            }
-            @if step.remaining_seconds >= 0.0 { ", about " (format::seconds(step.remaining_seconds)) " left" }
-            @if let Some(progress) = &step.progress { (lines(&progress.details)) }
-        }
-    }
-}
-
-fn side(status: &OperationStatus, new: bool) -> Markup {
-    let (name, major) = if new { ("new", status.new_major) } else { ("old", status.old_major) };
-    let writes = has_moved(status) == new;
-    html! {
-        section.writes[writes] {
-            h2 { "PostgreSQL " (major) " " span class="dim" { (name) } @if writes { " " span class="badge good" { "accepts writes" } } }
-            @if let Some(traffic) = &status.traffic {
-                @for one in traffic.nodes.iter().filter(|node| node.side == name) { (node(one, writes, traffic.max_lag_bytes)) }
-            } @else if new {
-                @for lag in &status.lag {
-                    p { (lag.database) ": " @if lag.bytes >= 0 { (bytes(lag.bytes.unsigned_abs())) " behind" } @else { "lag unknown" } }
-                }
-            }
-        }
-    }
-}
-
-fn node(node: &NodeStatus, writes: bool, limit: u64) -> Markup {
-    let is_primary = node.role == "leader";
-    html! {
-        p {
-            strong { (node.name) } " " @if is_primary { "primary" } @else { (node.role) }
-            @if node.fenced { ", fenced" }
-            @if node.lag_bytes >= 0 && !(writes && is_primary) {
-                ", " (bytes(node.lag_bytes.unsigned_abs())) " behind"
-                @if is_primary {
-                    meter aria-label="lag" value=(node.lag_bytes) max=(limit) high=(limit / 2) optimum="0" {}
-                    span class="dim" { " a switchover allows " (bytes(limit)) }
-                }
-            }
-            @if !node.being_looked_at { " " span class="bad" { (node.reason) " " (node.strays) } }
-            span class="dim" { (format::observed(node.age_seconds)) }
-        }
-    }
-}
-
-fn health(status: &OperationStatus) -> Markup {
-    html! {
-        section {
-            @for lines in format::apply_rates(&status.apply_rates) { p { "Applying " (lines.join("; ")) } }
-            @if let Some(wal) = &status.wal {
-                p {
-                    (format::kept_wal(wal)) span class="dim" { (format::observed(wal.age_seconds)) }
-                    @if let Some(kept) = wal.kept.as_ref().filter(|kept| kept.unknown.is_empty()) {
-                        @let room = kept.bytes.saturating_add(kept.free_bytes);
-                        meter aria-label="Retained WAL compared with free disk space" value=(kept.bytes) max=(room) high=(room / 2) optimum="0" {}
-                    }
-                }
-            }
-            @if let Some(traffic) = &status.traffic {
-                @for last in &traffic.comparisons {
-                    p.bad[last.differing > 0] {
-                        "Rows compared " (format::seconds(last.seconds_ago as f64)) " ago: differences in " (last.differing)
-                        " of " (count(last.tables, "table", "tables")) " " (last.scope)
-                    }
-                }
-                @for balancer in traffic.balancers.iter().filter(|balancer| !balancer.being_looked_at) {
-                    p {
-                        "Reads through " (balancer.name) ": "
-                        @if balancer.effective >= 0 { (balancer.effective) "% on the new cluster " } @else { "unknown; " }
-                        span class="bad" { (balancer.reason) }
-                        span class="dim" { (format::observed(balancer.age_seconds)) }
-                    }
-                }
-            }
+            p class="dim" { @if !status.next.is_empty() { code { (status.next) } } }
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverRep
         }
     };
     html! {
-        h2 { "Pauses" }
+        h2 { "Parts of each pause" }
         @if let Some((ms, dry_run)) = expected_ms.zip(dry_run) {
             p { strong { "Expected: about " (duration(ms)) } }
             (bar(ms, &dry_run.expected_parts))

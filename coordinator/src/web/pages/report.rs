@@ -1,0 +1,55 @@
+//! The report as a page, and as one HTML file.
+
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use pgleap_proto::fleet::PageReply;
+
+use super::charts::charts;
+use super::pauses::pauses;
+use super::{Cluster, Refresh, page};
+use crate::web::login::Visitor;
+use crate::web::report::{COLUMNS, EMPTY, Report};
+
+pub(in crate::web) fn report(visitor: &Visitor, report: &Report, cluster: &Cluster) -> PageReply {
+    let main = html! {
+        (contents(report, cluster))
+        p { "As a file: " code { "pgleap report " (cluster.status.operation) " --html > report.html" } }
+    };
+    page(&report.title, Some(visitor), Refresh::Never, main)
+}
+
+pub(in crate::web) fn report_file(report: &Report, cluster: &Cluster) -> String {
+    let file = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (report.title) }
+                style { (PreEscaped(include_str!("../page.css"))) }
+            }
+            body { main { (contents(report, cluster)) } }
+        }
+    };
+    file.into_string()
+}
+
+fn contents(report: &Report, cluster: &Cluster) -> Markup {
+    html! {
+        h1 { (report.title) }
+        section { dl { @for (name, value) in &report.summary { dt { (name) } dd { (value) } } } }
+        section { (charts(cluster, None)) }
+        section { (pauses(&cluster.status, None)) }
+        @for (heading, rows) in &report.tables {
+            section {
+                h2 { (heading) }
+                @if rows.is_empty() { p class="dim" { (EMPTY) } } @else {
+                    table class="record" {
+                        tr { @for column in COLUMNS { th { (column) } } }
+                        @for row in rows { tr { @for cell in row { td { (cell) } } } }
+                    }
+                }
+            }
+        }
+    }
+}
