@@ -56,7 +56,9 @@ impl Meter {
             self.per_second(|at| at.written),
         );
         let busy = self.share(WINDOW, |wait| wait != Decoding);
-        let current = self.bottleneck().filter(|_| is_lagging || busy >= 0.5);
+        // The idle rounds before a lag would look like slow decoding.
+        let rounds = if is_lagging { WINDOW.min(self.lagging_rounds + 2) } else { WINDOW };
+        let current = self.bottleneck(rounds).filter(|_| is_lagging || busy >= 0.5);
         self.lagging_rounds = if is_lagging { self.lagging_rounds + 1 } else { 0 };
         if self.lagging_rounds > WINDOW && rows >= MIN_ROWS {
             self.past_bottleneck = current;
@@ -105,12 +107,12 @@ impl Meter {
     }
 
     /// `None` without a worker.
-    fn bottleneck(&self) -> Option<Bottleneck> {
+    fn bottleneck(&self, rounds: usize) -> Option<Bottleneck> {
         let most = Bottleneck::ALL
             .iter()
             .copied()
-            .max_by_key(|kind| self.waits(WINDOW).filter(|wait| wait == kind).count());
-        match most.filter(|_| self.waits(WINDOW).next().is_some())? {
+            .max_by_key(|kind| self.waits(rounds).filter(|wait| wait == kind).count());
+        match most.filter(|_| self.waits(rounds).next().is_some())? {
             Decoding if self.per_second(|at| at.slot.spilled_bytes) > 0 => Some(Spilling),
             other => Some(other),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use pgleap_core::state::{Operation, Status as Lifecycle};
+use pgleap_core::state::{Operation, Stage, Status as Lifecycle};
 use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::fleet::web_client::WebClient;
 use pgleap_proto::fleet::{OperationStatus, SamplesRequest};
@@ -77,7 +77,8 @@ impl Sampler {
     ) -> Option<(String, Reading)> {
         let (at, now) = (self.raft.now().as_second(), Instant::now());
         // Nothing may compete with the pause. The next reading includes it.
-        if operation.status == Lifecycle::Switching {
+        if operation.traffic.switchover.as_ref().is_some_and(|one| one.stage != Stage::Waiting && !one.served)
+        {
             return Some((status.operation, before?));
         }
         let (rates, counters) = join(self.api.apply_rates(operation), self.api.pooler_stats(operation)).await;
@@ -115,12 +116,12 @@ fn value(series: Series, status: &OperationStatus, clients: Option<(f64, f64)>) 
         Series::LagSeconds => u64::try_from(status.subscriber()?.lag_ms).ok()? as f64 / 1000.0,
         // All databases share the WAL, so the slowest one counts.
         Series::Applied => rates.map(|rate| rate.applied_bytes_per_second).min()? as f64,
-        // The guard's average is 0 until it has enough readings.
-        Series::Written => rates
-            .map(|rate| rate.written_bytes_per_second)
-            .max()
-            .or(wal.map(|wal| wal.bytes_per_second).filter(|rate| *rate > 0))?
-            as f64,
+        // Early on, only the guard knows the rate. Its average is 0 until it has enough readings.
+        Series::Written => {
+            rates.map(|rate| rate.written_bytes_per_second).max().or(wal
+                .map(|wal| wal.bytes_per_second)
+                .filter(|rate| *rate > 0 && status.traffic.is_none()))? as f64
+        }
         Series::RetainedWal => wal?.bytes as f64,
         Series::FreeDisk => wal?.free_bytes as f64,
         Series::Transactions => clients?.0,

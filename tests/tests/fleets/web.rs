@@ -65,13 +65,12 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     notified(&receiver, &["stopped", "gate-reached"]).await?;
     tells_states_apart(&mut scenario, &browser).await?;
     shifts_reads_and_repairs(&scenario, &browser).await?;
-    let history_start = "document.querySelector('.ticks span').textContent";
-    let before = browser.value(history_start).await?;
     scenario.fleet.pgleap_ok(&["members", "transfer", "--to", &(member % 3 + 1).to_string()]).await?;
     ensure!(scenario.fleet.kill_leader().await? != member, "the page's own coordinator was the leader");
     switch_over_and_roll_back(&scenario, &browser, &page).await?;
     browser.open(&page).await?;
-    ensure!(browser.value(history_start).await? == before, "the charts were lost with the leader");
+    let lag = browser.value("document.querySelector('.plot').ariaLabel").await?;
+    ensure!(lag.to_string().contains(" MB"), "the earlier lag was lost with the leader: {lag}");
     viewer_is_read_only(&scenario.fleet, &browser, &page, member).await?;
 
     browser.emulate("setScriptExecutionDisabled", json!({ "value": true })).await?;
@@ -132,6 +131,7 @@ async fn tells_states_apart(scenario: &mut Scenario, browser: &Browser) -> Resul
     old.execute("shop", r#"INSERT INTO "<b>&" VALUES (2)"#).await?;
     old.execute("shop", "SELECT pg_logical_emit_message(true, 'filler', repeat('x', 20000000))").await?;
     browser.find("//figure[.//h3='Lag in bytes']//li/strong[contains(., 'MB')]").await?;
+    browser.shows("bound by locks").await?;
     has_all(&browser.shows("before switchover, lagging").await?, &["! Wait"])?;
     pictures(&scenario.fleet, browser, "lagging").await?;
     lock.batch_execute("ROLLBACK").await?;
@@ -161,6 +161,7 @@ async fn shifts_reads_and_repairs(scenario: &Scenario, browser: &Browser) -> Res
     browser.press("ledger").await?;
     ensure!(fleet.pgleap(&["validate", "ledger", "--tables", "<b>&"]).await?.code == 7);
     browser.shows("1 table differs").await?;
+    browser.shows("before switchover, has blockers").await?;
     browser.press("Resynchronize…").await?;
     browser.find("//input[@value='shop.<b>&']").await?;
     for (table, result) in [
@@ -229,9 +230,12 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "unlogged-tables"]).await?;
     ensure!(ran.code == 6, "{}", ran.text());
     browser.shows("aborted: ").await?;
-    browser.shows("before switchover, healthy").await?;
-
-    browser.press(FORWARD).await?;
+    // It is a form only while the operation is known to be healthy.
+    let click = "document.querySelector('form[action$=switchover] .first').click()";
+    eventually("the suggested switchover", SWITCHOVER_TIMEOUT, || async {
+        browser.value(click).await.map(Some)
+    })
+    .await?;
     let shown = browser.shows("estimated by this dry run").await?;
     has_all(&shown, &["Through PgBouncer", "They are disconnected", "compared just now"])?;
     pictures(fleet, browser, "checklist").await?;

@@ -153,6 +153,7 @@ impl Axis<'_> {
                         @for (at, (series, name)) in chart.lines.iter().enumerate() {
                             li class={ "line" (at) } { (name) " " strong { (value(latest, *series)) } }
                         }
+                        @if let Some(limit) = limit { li class="limit" { "switchover limit " (size(limit)) } }
                     }
                 }
                 svg class="plot" role="img" aria-label={ (chart.title) ", highest value: " (highest.map_or("no data".to_owned(), chart.format)) } {
@@ -161,15 +162,15 @@ impl Axis<'_> {
                         @if to == Side::New { rect class="moved" x={ (x) "%" } width={ (width) "%" } height="100%" {} }
                         @if at >= self.from {
                             line class="move" x1={ (x) "%" } x2={ (x) "%" } y2="100%" {}
-                            @if width > 12.0 || end == self.to {
-                                text x={ (x.min(88.0)) "%" } dx="3" y="1.1em" { "to " (self.cluster.major(to)) }
+                            @if Some(&(at, to)) == self.moves.last() {
+                                @let (anchor, dx) = if x > 85.0 { ("end", -3) } else { ("start", 3) };
+                                text x={ (x) "%" } dx=(dx) y=(if x < 30.0 { "2.3em" } else { "1.1em" }) text-anchor=(anchor) { "to " (self.cluster.major(to)) }
                             }
                         }
                     }
                     @if let Some(limit) = limit {
                         @let y = format!("{:.1}%", 100.0 - limit * 100.0 / scale);
                         line class="limit" x2="100%" y1=(y) y2=(y) {}
-                        text x="30%" y=(y) dy="-3" { "switchover limit" }
                     }
                     svg viewBox="0 0 100 100" preserveAspectRatio="none" {
                         @for (at, (series, _)) in chart.lines.iter().enumerate() { path class={ "line" (at) } d=(self.path(&points, *series, scale)) {} }

@@ -8,7 +8,7 @@ use pgleap_proto::Code;
 use pgleap_proto::fleet::{Blocker, OperationStatus, TrySwitchoverReply};
 use pgleap_proto::traffic::pooler;
 
-use super::state::Health;
+use super::state::{Health, has_code};
 use super::topology::{handed_over, pooler_name};
 use super::{Cluster, lines, prose};
 use crate::web::actions::majors;
@@ -33,10 +33,6 @@ fn item(mark: Mark, content: Markup) -> Markup {
         Mark::Blocker => ("✕ Blocker", "bad"),
     };
     html! { li { strong class=(tone) { (words) } div { (content) } } }
-}
-
-fn has_code(blocker: &Blocker, codes: &[Code]) -> bool {
-    blocker.diagnostic.as_ref().is_some_and(|error| codes.iter().any(|code| error.is(*code)))
 }
 
 /// With a form, the consents have checkboxes. Without one, the details are collapsed.
@@ -87,7 +83,7 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
         )
     };
     let mut checks = vec![match (Health::of(status), status.lag_bytes()) {
-        (Health::Good, Some(behind)) => (Mark::Passed, lag(behind)),
+        (Health::Good | Health::Blocked, Some(behind)) => (Mark::Passed, lag(behind)),
         (Health::Lagging, Some(behind)) => (Mark::Wait, lag(behind)),
         (Health::Failing, _) => (Mark::Wait, capitalized(&status.reason)),
         _ => (Mark::Open, "Replication cannot be confirmed at the moment.".to_owned()),
@@ -110,6 +106,8 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
                 .comparisons
                 .iter()
                 .find(|one| one.scope.is_empty() && one.unresolved.unwrap_or(one.differing) == 0)
+                // The subscriber's agent has the latest results.
+                .filter(|_| status.subscriber().is_some())
             {
                 Some(last) => (
                     Mark::Passed,
@@ -126,7 +124,7 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
     if is_clear(&[Code::SchemasDiffer, Code::SchemasNotCompared]) {
         checks.push(match age(status.schema_comparison_age_seconds) {
             Some(age) => (Mark::Passed, format!("Schemas: compared {age}; nothing is missing.")),
-            None => (Mark::Open, "Schemas: compared by a dry run, and always before writes move.".to_owned()),
+            None => (Mark::Open, "Schemas: will be compared before writes move.".to_owned()),
         });
     }
     if is_clear(&[Code::DirectClients]) {
@@ -189,13 +187,13 @@ pub(super) fn clients(cluster: &Cluster, dry_run: Option<&TrySwitchoverReply>) -
                 }
             }
             @if !hooks.is_empty() { dt { "Through " (hooks) } dd { "The hook redirects them. Connections that remain are closed." } }
-            dt { @if topology.poolers.is_empty() { "All clients" } @else { "Connected directly" } }
+            dt { @if topology.poolers.is_empty() { "All clients" } @else { "Any that connect directly" } }
             dd {
                 strong.warn[direct.is_some()] { "They are disconnected" } ", and have to connect to " code { (topology.address(operation.traffic.writer.other())) } "."
                 @if let Some(direct) = direct { (lines(&direct.items)) }
             }
             @if !topology.balancers.is_empty() { dt { "Readers through HAProxy" } dd { "New connections go to PostgreSQL " (to) ", without a pause." } }
-            @if !moving.is_empty() { dt { "Handed over" } dd { (capitalized(&moving.join(", "))) ". Consumers have to reconnect." } }
+            @if !moving.is_empty() { dt { "To be handed over" } dd { (capitalized(&moving.join(", "))) ". Consumers have to reconnect." } }
         }
     }
 }

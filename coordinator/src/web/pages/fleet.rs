@@ -116,7 +116,7 @@ mod tests {
             "{html}"
         );
         assert!(
-            html.contains("table <code>&lt;script&gt;</code>") && html.contains("<title>(1!) f"),
+            html.contains("Table <code>&lt;script&gt;</code>") && html.contains("<title>(1!) f"),
             "{html}"
         );
     }

@@ -72,7 +72,10 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
         && status.traffic.as_ref().is_some_and(|traffic| !traffic.balancers.is_empty());
     html! {
         section.attention[needs_attention(status)] {
-            h2 { @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0) } }
+            h2 {
+                @if status.is(OperationState::Stopped) { "The upgrade has stopped. " }
+                @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0) }
+            }
             div {
                 p { (prose(&explanation(status))) }
                 @if status.is(OperationState::Running) {
@@ -95,7 +98,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
             }
             div {
                 @if status.is(OperationState::Waiting) {
-                    h3 { @if has_moved(status) { "Ready to roll back?" } @else { "Ready to switch over?" } }
+                    h3 { @if has_moved(status) { "If you need to roll back" } @else { "Before you switch over" } }
                     (checklist(status, None, None))
                 }
             }

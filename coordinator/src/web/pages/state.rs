@@ -3,7 +3,8 @@
 use maud::{Markup, html};
 use pgleap_common::units::bytes;
 use pgleap_core::codes::with_code;
-use pgleap_proto::fleet::OperationStatus;
+use pgleap_proto::Code;
+use pgleap_proto::fleet::{Blocker, OperationStatus};
 use pgleap_proto::states::OperationState::{
     Cancelling, Finished, Finishing, Running, Stopped, Switching, Waiting,
 };
@@ -19,6 +20,8 @@ const MAX_LAG_MS: i64 = 10_000;
 pub(super) enum Health {
     Good,
     Checking,
+    /// It keeps up, but the clusters differ, or a blocker cannot be accepted.
+    Blocked,
     Lagging,
     Unknown,
     Failing,
@@ -43,6 +46,10 @@ impl Health {
             Health::Lagging
         } else if !status.idle || status.lag_bytes().is_none() {
             Health::Checking
+        } else if status.blockers.iter().any(|one| {
+            one.accept.is_empty() || has_code(one, &[Code::ValidationFoundDifferences, Code::SchemasDiffer])
+        }) {
+            Health::Blocked
         } else {
             Health::Good
         }
@@ -52,6 +59,7 @@ impl Health {
         match self {
             Health::Good => ("healthy", "good"),
             Health::Checking => ("being checked", "idle"),
+            Health::Blocked => ("has blockers", "warn"),
             Health::Lagging => ("lagging", "warn"),
             Health::Unknown => ("state unknown", "bad"),
             Health::Failing => ("needs attention", "bad"),
@@ -121,10 +129,15 @@ pub(super) fn explanation(status: &OperationStatus) -> String {
         (Health::Good, _) if has_moved(status) => {
             format!("PostgreSQL {other} is kept up to date for a rollback until you finish.")
         }
-        (Health::Good, _) => format!("PostgreSQL {other} has caught up and receives every change."),
+        (Health::Good, _) => format!("PostgreSQL {other} has caught up, and keeps replicating."),
+        (Health::Blocked, _) => format!("Writes cannot move to PostgreSQL {other} as it is."),
         (Health::Lagging, Some(lag)) => {
             format!("PostgreSQL {other} is {} behind. It has to catch up before writes can move.", bytes(lag))
         }
         _ => "The state of both clusters is being checked.".to_owned(),
     }
+}
+
+pub(super) fn has_code(blocker: &Blocker, codes: &[Code]) -> bool {
+    blocker.diagnostic.as_ref().is_some_and(|error| codes.iter().any(|code| error.is(*code)))
 }

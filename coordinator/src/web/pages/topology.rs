@@ -59,7 +59,7 @@ pub(super) fn topology(cluster: &Cluster) -> Markup {
             @let moving = cluster.neighbors.as_ref().map(handed_over);
             @if moving.as_ref().is_some_and(|moving| !moving.is_empty()) {
                 div class={ "neighbors " (writer) } {
-                    h3 { "Handed over with the writes" }
+                    h3 { "To be handed over" }
                     @for name in moving.iter().flatten() { span class="chip" { (name) } }
                 }
             }
@@ -82,7 +82,9 @@ pub(super) fn pooler_name(at: &OnHost<Pooler>) -> String {
 }
 
 pub(super) fn handed_over(neighbors: &Neighbors) -> Vec<String> {
-    let slots = neighbors.consumers.iter().map(|one| format!("slot {} in {}", one.slot, one.database));
+    let slots = neighbors.consumers.iter().map(|one| {
+        format!("slot {} in {}{}", one.slot, one.database, if one.pid == 0 { " (not connected)" } else { "" })
+    });
     slots
         .chain(
             neighbors
