@@ -20,6 +20,8 @@ pub(super) fn of(receiver: &NotifySpec, notification: &Notification, now: Timest
             // They identify the alert, so none of them may change while it lasts.
             "labels": { "alertname": "pgleap", "event": event, "fleet": fleet, "cluster": cluster, "id": id },
             "annotations": { "summary": text, "next": next, "code": code, "rehearsal": rehearsal.to_string() },
+            // Its default is the end. Alertmanager keeps the earliest one.
+            "startsAt": notification.at.min(now),
             "endsAt": now + ALERT_LIFETIME,
         }]);
     }
