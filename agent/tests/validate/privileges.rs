@@ -86,3 +86,26 @@ async fn table_owner_cannot_misuse_the_function_that_reads_its_table() {
         reader.end().await.unwrap();
     }
 }
+
+#[test]
+fn reader_of_a_copy_serves_only_superusers_and_only_as_the_owner() {
+    let server = crate::postgres::Cluster::start("old", 15, &crate::postgres::binaries(15), "");
+    server.sql("postgres", concat!("CREATE ROLE app; CREATE ROLE other; CREATE SCHEMA tag; GRANT USAGE ON SCHEMA tag TO PUBLIC; \
+             CREATE TABLE t (); ALTER TABLE t OWNER TO app; SET pgleap.schema = tag; SET pgleap.wanted = on;\n", include_str!("../../src/copy/read_as.sql")));
+    let function = server.sql("postgres", "SELECT 'tag.read_as_' || 'app'::regrole::oid");
+    for (before, expected) in [
+        (String::new(), "runs as app"),
+        ("SET ROLE other".to_owned(), "permission denied for function"),
+        (format!("GRANT EXECUTE ON FUNCTION {function} TO other; SET ROLE other"), "called by another role"),
+        (format!("SET ROLE app; ALTER FUNCTION {function} SECURITY INVOKER; RESET ROLE"), "was altered"),
+    ] {
+        let sql = format!(
+            "{before}; SELECT 'runs as ' || {function}(NULL::name, 'SELECT current_user', NULL, NULL)"
+        );
+        let output = server.command("psql").args(["-X", "-c", &sql]).output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).contains(expected),
+            "{before}: {output:?}"
+        );
+    }
+}
