@@ -62,10 +62,10 @@ impl Scratch {
     }
 
     /// Creates the cluster in its empty directory.
-    pub async fn make(&self, cx: &Context) -> Result<()> {
+    pub async fn make(&self, cx: &Context, encoding: &str) -> Result<()> {
         let initdb = program(&self.node, "initdb").args(["-D", &self.node.data_dir]);
         let initdb = initdb.arg(format!("--username={}", self.node.superuser));
-        let initdb = initdb.args(["--no-locale", "--encoding=UTF8", "--no-sync", "--auth=trust"]);
+        let initdb = initdb.args(["--no-locale", "--encoding", encoding, "--no-sync", "--auth=trust"]);
         let initdb = initdb.args(
             (PgVersion(self.node.major).has(Feature::ChecksumsByDefault)).then_some("--no-data-checksums"),
         );

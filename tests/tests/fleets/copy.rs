@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use pgleap_tests::applications::Applications;
-use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::postgres::connect;
+use pgleap_tests::harness::{Fleet, FleetOptions, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::{self, Side};
@@ -336,5 +336,37 @@ async fn to_icu_stops_at_a_rejected_row_and_finds_reordered_values() -> Result<(
     ensure!(fleet.pgleap_ok(&["report", "ledger"]).await?.contains("4 tables differ"), "{}", ran.text());
     fleet.pgleap_ok(&["resync", "ledger", "--tables", "case*"]).await?;
     scenario.fleet.passed();
+    Ok(())
+}
+
+/// Roles and database comments are stored in the encoding of the session that wrote them.
+#[tokio::test(flavor = "multi_thread")]
+async fn whole_latin1_cluster_keeps_its_names() -> Result<()> {
+    let mut options = FleetOptions::default();
+    options.old.initdb = vec!["--encoding=LATIN1".into(), "--locale=C".into()];
+    let mut fleet = Fleet::make(options).await?;
+    fleet.file.copy = [("encoding", "'UTF8'"), ("locale", "'C.UTF-8'")]
+        .map(|(key, value)| (key.into(), value.into()))
+        .into();
+    let (old, new) = (fleet.old.primary(), fleet.new_leader());
+    old.execute("postgres", "CREATE DATABASE shop").await?;
+    old.execute(
+        "shop",
+        "CREATE ROLE rené; COMMENT ON DATABASE shop IS 'été'; CREATE TABLE cafés (thé text PRIMARY KEY); \
+         ALTER TABLE cafés OWNER TO rené; INSERT INTO cafés VALUES ('à')",
+    )
+    .await?;
+    fleet.apply().await?;
+    fleet.pgleap_ok(&["start", "ledger", "--accept-warnings"]).await?;
+    fleet.wait_done(LIMIT).await?;
+    fleet.pgleap_ok(&["switchover", "ledger", "--accept", "direct-clients"]).await?;
+    new.execute("shop", "ALTER TABLE cafés ADD crème text DEFAULT 'ö'; UPDATE cafés SET thé = thé || 'ü'")
+        .await?;
+    fleet.pgleap_ok(&["reverse", "ledger", "--accept", "direct-clients"]).await?;
+    let sql = "SELECT concat_ws(' ', getdatabaseencoding(), thé, crème, tableowner, shobj_description(d.oid, 'pg_database')) \
+               FROM cafés, pg_tables, pg_database d WHERE tablename = 'cafés' AND datname = 'shop'";
+    let found = [old.until("shop", sql).await?, new.until("shop", sql).await?];
+    ensure!(found == ["LATIN1 àü ö rené été", "UTF8 àü ö rené été"], "{found:?}");
+    fleet.passed();
     Ok(())
 }

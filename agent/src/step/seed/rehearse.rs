@@ -144,6 +144,8 @@ async fn fingerprint(cx: &Context, node: &Node, upstream: &Conninfo, old: &OldSe
 struct OldServer {
     version: String,
     install_user: String,
+    /// Of the database from which `pg_dumpall` reads the roles. Their names have to keep their bytes.
+    encoding: String,
     /// Oid of the role that reads over the network.
     reader_oid: u32,
     /// All databases that accept connections: `pg_upgrade` restores every one of them.
@@ -155,6 +157,8 @@ async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String])
     let query = "SELECT pg_catalog.json_build_object(
         'version', pg_catalog.current_setting('server_version'),
         'install_user', (SELECT rolname FROM pg_catalog.pg_roles WHERE oid = 10),
+        'encoding', (SELECT pg_catalog.pg_encoding_to_char(encoding) FROM pg_catalog.pg_database
+                     WHERE datname IN ('postgres', 'template1') ORDER BY datname LIMIT 1),
         'reader_oid', (SELECT oid::bigint FROM pg_catalog.pg_roles WHERE rolname = current_user),
         'databases', (SELECT pg_catalog.json_agg(datname ORDER BY datname) FROM pg_catalog.pg_database WHERE datallowconn),
         'libraries', CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
@@ -307,7 +311,7 @@ fn check_sample_rows(node: &Node, failing: &[String]) -> Result<()> {
 
 /// Creates and starts the scratch cluster.
 async fn create_scratch(cx: &Context, upstream: &Conninfo, old: &OldServer, scratch: &Scratch) -> Result<()> {
-    scratch.make(cx).await?;
+    scratch.make(cx, &old.encoding).await?;
     scratch.start(cx, old.libraries.as_deref().unwrap_or_default()).await?;
     // In binary-upgrade mode pg_dumpall does not create the role that it connects as (dumpRoles). For
     // pg_upgrade that is the install user, which initdb has created. Here it is the reader, so this function
