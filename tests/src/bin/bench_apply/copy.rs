@@ -79,32 +79,18 @@ async fn measure(rows: u32) -> Result<()> {
     };
     results.add_row(timed("copy_data = true", native).await?);
     let (path, directory) = (
-        format!("PATH={}:/usr/bin:/bin", new.bin_dir.display()),
+        format!("PATH={}:{}", new.bin_dir.display(), std::env::var("PATH")?),
         fleet.base.make_dir("pgcopydb")?.display().to_string(),
     );
+    let help = fleet.base.run("env", &[&path, "sh", "-c", "pgcopydb clone --help 2>&1"]).await?;
     let peer = async {
         let (from, to) = (url(old, "postgres"), url(new, "peer"));
-        fleet
-            .base
-            .run(
-                "env",
-                &[
-                    &path,
-                    "pgcopydb",
-                    "clone",
-                    "--dir",
-                    &directory,
-                    "--source",
-                    &from,
-                    "--target",
-                    &to,
-                    "--table-jobs",
-                    &jobs,
-                    "--index-jobs",
-                    &jobs,
-                ],
-            )
-            .await?;
+        let mut arguments =
+            vec![path.as_str(), "pgcopydb", "clone", "--dir", &directory, "--source", &from, "--target", &to];
+        arguments.extend(["--table-jobs", &jobs, "--index-jobs", &jobs]);
+        arguments
+            .extend(["--use-copy-binary", "--skip-vacuum"].into_iter().filter(|flag| help.contains(flag)));
+        fleet.base.run("env", &arguments).await?;
         new.execute("peer", "CHECKPOINT").await
     };
     let peer = timed("pgcopydb", peer).await;
