@@ -123,7 +123,8 @@ bench-apply: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --bins
 	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- reads cached prewarm
 
-bench-copy: PROFILE ?= release
+# It times one step between two failpoints, which release builds lack.
+bench-copy: PROFILE ?= dev
 bench-copy: setup-servers
 	tests/setup/packages.sh pgcopydb
 	$(CARGO) build --profile $(PROFILE) --workspace --bins
