@@ -127,13 +127,9 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
             None => (Mark::Open, "Schemas: will be compared before writes move.".to_owned()),
         });
     }
-    if is_clear(&[Code::DirectClients]) {
-        checks.push(match age(status.inspection_age_seconds) {
-            Some(age) => {
-                (Mark::Passed, format!("Clients: inspected {age}; none was seen bypassing the poolers."))
-            }
-            None => (Mark::Open, "Clients, logins and durability have not been inspected yet.".to_owned()),
-        });
+    // This never passes, because a hook or an unreachable pooler hides direct clients from the inspection.
+    if age(status.inspection_age_seconds).is_none() {
+        checks.push((Mark::Open, "Clients, logins and durability have not been inspected yet.".to_owned()));
     }
     checks
 }
@@ -210,7 +206,7 @@ mod tests {
             )
         };
         assert_eq!(marks(&[], false), [Mark::Open; 4]);
-        assert_eq!(marks(&[], true), [Mark::Open, Mark::Open, Mark::Passed, Mark::Passed]);
+        assert_eq!(marks(&[], true), [Mark::Open, Mark::Open, Mark::Passed]);
         assert_eq!(marks(&[Blocker::default()], true), [Mark::Open]);
     }
 }
