@@ -16,6 +16,8 @@ use pgleap_core::codes::with_code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Without a terminal, the tables that a copy is working on are printed this often.
+const DETAILS_INTERVAL_SECONDS: f64 = 30.0;
 /// How long the coordinators may be unreachable before `watch` exits.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -170,6 +172,8 @@ struct View {
     terse: bool,
     phase: String,
     steps: BTreeMap<(String, String), String>,
+    /// By operation, the interval of its step in which details were printed last.
+    details: BTreeMap<String, u64>,
     states: BTreeMap<String, String>,
     last: Option<StatusReply>,
 }
@@ -232,6 +236,7 @@ impl View {
                 out.paint(Tone::Dim, &format!("on {}", step.host))
             ))?;
         }
+        self.show_details(out, operation)?;
         let state = format!("{} {}", operation.state, operation.reason);
         let has_changed = self.states.insert(operation.operation.clone(), state.clone()) != Some(state);
         let is_omitted = self.terse
@@ -261,6 +266,24 @@ impl View {
         }
         Ok(())
     }
+
+    fn show_details(&mut self, out: &mut Out, operation: &OperationStatus) -> std::io::Result<()> {
+        for step in operation.steps.iter().filter(|step| !self.terse && step.is(StepState::Running)) {
+            let Some(progress) = step.progress.as_ref().filter(|progress| !progress.details.is_empty())
+            else {
+                continue;
+            };
+            let interval = (step.seconds / DETAILS_INTERVAL_SECONDS) as u64;
+            if self.details.insert(operation.operation.clone(), interval) != Some(interval) {
+                out.line(&format!(
+                    "{}  {:<8} {}  {}",
+                    operation.cluster, step.state, step.title, progress.message
+                ))?;
+                progress.details.iter().try_for_each(|line| out.line(&format!("    {line}")))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 fn has_problem(operation: &OperationStatus) -> bool {
@@ -269,6 +292,7 @@ fn has_problem(operation: &OperationStatus) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::agent::Progress;
     use pgleap_proto::fleet::StepStatus;
 
     use super::*;
@@ -309,6 +333,25 @@ mod tests {
             text.contains("failed   second") && text.contains("stopped") && !text.contains("first"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn tables_of_a_copy_are_printed_once_in_each_interval() {
+        let (mut view, mut out) = (View::default(), Out::captured(false));
+        for seconds in [1.0, 2.0, 29.0, 31.0, 32.0] {
+            let progress = Progress { details: vec![format!("orders at {seconds}")], ..Progress::default() };
+            let step = StepStatus {
+                state: "running".into(),
+                progress: Some(progress),
+                seconds,
+                ..StepStatus::default()
+            };
+            view.show_changes(&mut out, &OperationStatus { steps: vec![step], ..OperationStatus::default() })
+                .unwrap();
+        }
+        let text = out.data();
+        let tables = Vec::from_iter(text.lines().filter(|line| line.contains("orders")));
+        assert_eq!(tables, ["    orders at 1", "    orders at 31"]);
     }
 
     #[test]
