@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use pgleap_common::statements::ddl::LOADING_LSN;
 use pgleap_common::statements::{PUBLISHABLE, schema_of, trailing_slot};
 use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
@@ -28,7 +29,7 @@ pub(super) async fn first_missing(
         "SELECT ARRAY(SELECT nspname || '.' || relname FROM ({PUBLISHABLE}) AS t \
          WHERE NOT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname::text = $1 \
            AND srrelid = t.oid AND srsubstate = 'r' AND coalesce(srsublsn <= '{from}' AND NOT EXISTS ( \
-             SELECT FROM pg_subscription_rel WHERE srsubstate = 's' AND srsubid = (SELECT {own}.subscription())), true)) \
+             SELECT FROM pg_subscription_rel WHERE srsubstate = 's' AND srsublsn <> '{LOADING_LSN}' AND srsubid = (SELECT {own}.subscription())), true)) \
            OR t.oid IN (SELECT relation FROM {own}.tasks() WHERE EXISTS (SELECT FROM {own}.ddl WHERE outcome <> 'done' AND tag = 'GAP')))::text"
     );
     let row = session.query_one(&ignored, &[&of.request.subscription]).await;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,6 @@ use pgleap_common::units::{bytes, count};
 use pgleap_proto::agent::Progress;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
 use crate::error::Result;
 use crate::state::records::{self, Record};
 use crate::validate::limit::RateLimit;
@@ -91,6 +91,12 @@ struct State {
     limit: RateLimit,
 }
 
+impl State {
+    fn details(&self) -> Vec<String> {
+        self.items.iter().map(|(name, item)| item.line(name)).collect()
+    }
+}
+
 pub struct Meter {
     started: Instant,
     total: Amount,
@@ -141,6 +147,11 @@ impl Meter {
         Line { meter: self, name }
     }
 
+    /// The present lines of the progress.
+    pub fn details(&self) -> Vec<String> {
+        self.state().details()
+    }
+
     /// Counts bytes, and waits for as long as the limit requires.
     pub async fn pass(&self, bytes: u64) {
         let (until, max_rate) = {
@@ -158,11 +169,17 @@ impl Meter {
     }
 
     /// Reports the progress, and follows changes of the limit.
-    pub async fn run(&self, cx: &Context, node: &str) -> Result<Infallible> {
+    pub async fn run(
+        &self,
+        state_dir: &Path,
+        operation: &str,
+        node: &str,
+        publish: impl Fn(Progress),
+    ) -> Result<Infallible> {
         let mut samples = VecDeque::new();
         loop {
-            let wanted = records::load::<MaxRate>(&cx.config.state_dir, &cx.operation, node)?;
-            cx.report.publish(self.progress(wanted, &mut samples));
+            let wanted = records::load::<MaxRate>(state_dir, operation, node)?;
+            publish(self.progress(wanted, &mut samples));
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
@@ -193,7 +210,7 @@ impl Meter {
                 count(state.left.tables, "table", "tables"),
                 state.activity
             ),
-            details: state.items.iter().map(|(name, item)| item.line(name)).collect(),
+            details: state.details(),
             diagnostic: None,
         }
     }

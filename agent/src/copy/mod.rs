@@ -6,7 +6,8 @@
 //! | both | `configuration.rs`, `schema.rs` | everything but rows |
 //! | old node | `snapshot.rs`, `reader.rs` | holds the snapshot of a wave, and reads from it |
 //! | new primary | `source.rs` | the calls to the old nodes' agents |
-//! | | `wave.rs`, `table.rs`, `large_objects.rs` | loads and indexes |
+//! | | `table.rs` | moves the rows of a table; `resync/load.rs` uses it too |
+//! | | `wave.rs`, `wave_table.rs`, `large_objects.rs` | loads and indexes |
 //! | | `target.rs`, `target.sql` | the state of the copy, which is in the database |
 //! | | `meter.rs` | progress and rate limit |
 
@@ -18,10 +19,12 @@ pub(crate) mod reader;
 pub mod schema;
 pub(crate) mod snapshot;
 pub(crate) mod source;
-mod table;
+pub(crate) mod table;
 pub(crate) mod target;
 pub(crate) mod wave;
+mod wave_table;
 
+pub use self::meter::MaxRate;
 use crate::error::{Code, StepError};
 
 /// The limit for the schema of one database, which is sent as one message.

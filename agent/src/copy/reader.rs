@@ -11,7 +11,7 @@ use crate::pg::sql::{self, ident, literal};
 use crate::pg::wire::Wire;
 
 /// The table has changed since the snapshot, so it needs a later one.
-pub(super) const CHANGED: SqlState = SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE;
+pub const CHANGED: SqlState = SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE;
 /// The rows of this many pages are in the server's memory at a time.
 const QUERY_PAGES: u32 = 256;
 const IN_RANGE: &str = "WHERE ctid OPERATOR(pg_catalog.>=) $1 AND ctid OPERATOR(pg_catalog.<) $2";

@@ -1,4 +1,4 @@
-//! Holds the snapshot of a wave on an old node, and keeps its readers from blocking anything else.
+//! Holds the snapshot of a wave or a resynchronization, and keeps its readers from blocking anything else.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -22,6 +22,8 @@ use crate::wait::Wait;
 const LEASE_TIME: Duration = Duration::from_secs(300);
 /// A standby that lags more is not used.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A hung server must not hold up the snapshots of other nodes.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
@@ -29,6 +31,8 @@ pub(super) const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 const YIELD: &str = "SELECT pg_terminate_backend(held.pid) FROM pg_locks held JOIN pg_locks wanted USING (locktype, database, relation) JOIN pg_stat_activity a ON a.pid = held.pid \
     WHERE EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'relation') AND held.granted AND NOT wanted.granted AND wanted.mode = 'AccessExclusiveLock' \
     AND locktype = 'relation' AND a.application_name = 'pgleap_copy' AND a.usename = current_user";
+
+const HAS_SLOT: &str = "SELECT FROM pg_replication_slots WHERE slot_name::text = $1";
 
 /// By data directory.
 static SNAPSHOTS: Mutex<BTreeMap<String, Arc<Snapshot>>> = Mutex::const_new(BTreeMap::new());
@@ -45,11 +49,17 @@ pub struct Snapshot {
 
 pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -> Result<CopySnapshot> {
     let context = || format!("could not take a snapshot of database \"{database}\" on node {}", node.name);
+    if !request.slot.is_empty() && !is_sync_slot(&request.slot) {
+        return Err(
+            StepError::unspecified("the slot is not one for table synchronization").context(context())
+        );
+    }
     release(&node).await?;
     let (session, watcher) =
         (publisher::connect(&node, &database, &request.tag).await?, sql::connect(&node, &database).await?);
     if sql::in_recovery(&session).await? != (request.min_lsn > 0) {
-        return Err(StepError::new(Code::CopyFailed, "the old cluster has failed over").context(context()));
+        return Err(StepError::new(Code::ReplicationPositionLost, "its cluster has failed over").context(context())
+.with_hint("A logical copy cannot continue with another primary. Cancel the operation and start a new one."));
     }
     let lsn = if request.min_lsn > 0 {
         on_standby(&session, &watcher, Lsn(request.min_lsn)).await
@@ -58,7 +68,7 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
         if request.protects_standby {
             last_value(&session, &format!("{BEGIN}; SELECT pg_current_wal_flush_lsn()")).await
         } else {
-            on_primary(&node, &database, &session).await
+            on_primary(&node, &database, &session, &request.slot).await
         }
     };
     let lsn = lsn
@@ -82,17 +92,24 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
         session: session.into(),
         renewed: Instant::now().into(),
     });
-    tokio::spawn(watch(Arc::downgrade(&snapshot), watcher));
+    tokio::spawn(watch(Arc::downgrade(&snapshot), watcher, request.slot.clone()));
     SNAPSHOTS.lock().await.insert(snapshot.node.data_dir.clone(), snapshot);
     Ok(exported)
 }
 
-/// A temporary slot provides the snapshot with its position.
-async fn on_primary(node: &Node, database: &str, session: &Session) -> Result<String> {
-    let create = format!(
-        "CREATE_REPLICATION_SLOT pgleap_copy_{} TEMPORARY LOGICAL pgoutput EXPORT_SNAPSHOT",
-        uuid::Uuid::new_v4().simple()
-    );
+/// The caller chooses the name, and it becomes a part of a command.
+fn is_sync_slot(name: &str) -> bool {
+    let is_number = |part: &&str| part.bytes().all(|byte| byte.is_ascii_digit());
+    matches!(Vec::from_iter(name.split('_'))[..], ["pg", subscription, "sync", table, system] if [subscription, table, system].iter().all(is_number))
+}
+
+/// A slot provides the snapshot with its position. Without a name, it is temporary.
+async fn on_primary(node: &Node, database: &str, session: &Session, slot: &str) -> Result<String> {
+    let slot = match slot {
+        "" => format!("pgleap_copy_{} TEMPORARY", uuid::Uuid::new_v4().simple()),
+        name => name.to_owned(),
+    };
+    let create = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput EXPORT_SNAPSHOT");
     let settings = [("replication", "database"), ("application_name", "pgleap_copy")];
     let mut sender =
         Wire::start(node, database, &settings, &[&create]).await.with_context(|| "could not connect")?;
@@ -160,12 +177,24 @@ async fn set_functions(session: &Session, tag: &str, are_wanted: bool) -> Result
     last_value(session, &format!("{settings};\n{}", include_str!("read_as.sql"))).await.map(drop)
 }
 
-async fn watch(snapshot: Weak<Snapshot>, session: Session) {
+async fn watch(snapshot: Weak<Snapshot>, session: Session, slot: String) {
     loop {
         tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         let Some(snapshot) = snapshot.upgrade() else { return };
-        if session.fetch(YIELD, &[]).await.is_err() || snapshot.renewed.lock().await.elapsed() > LEASE_TIME {
-            SNAPSHOTS.lock().await.retain(|_, other| !Arc::ptr_eq(other, &snapshot));
+        let is_obsolete =
+            !slot.is_empty() && session.fetch(HAS_SLOT, &[&slot]).await.is_ok_and(|rows| rows.is_empty());
+        if session.fetch(YIELD, &[]).await.is_err()
+            || is_obsolete
+            || snapshot.renewed.lock().await.elapsed() > LEASE_TIME
+        {
+            // Under the lock, because the next snapshot creates the functions again.
+            let mut all = SNAPSHOTS.lock().await;
+            if all.get(&snapshot.node.data_dir).is_some_and(|other| Arc::ptr_eq(other, &snapshot)) {
+                all.remove(&snapshot.node.data_dir);
+                if !matches!(tokio::time::timeout(END_TIMEOUT, end(&snapshot)).await, Ok(Ok(()))) {
+                    tracing::warn!(node = snapshot.node.name, "could not drop the functions of a snapshot");
+                }
+            }
             if session.is_closed() {
                 return;
             }
@@ -192,10 +221,29 @@ pub async fn find(node: &Node, database: &str, id: &str) -> Result<Arc<Snapshot>
 
 pub async fn release(node: &Node) -> Result<()> {
     let Some(snapshot) = SNAPSHOTS.lock().await.remove(&node.data_dir) else { return Ok(()) };
+    end(&snapshot).await
+}
+
+async fn end(snapshot: &Snapshot) -> Result<()> {
     let session = snapshot.session.lock().await;
     // A session that has ended holds nothing, and the next snapshot replaces the functions.
     match last_value(&session, "ROLLBACK; SELECT pg_is_in_recovery()").await.as_deref() {
         Ok("f") => set_functions(&session, &snapshot.tag, false).await,
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_of_table_synchronization_slots_are_accepted() {
+        assert!(is_sync_slot("pg_16400_sync_16390_7412345678901234567"));
+        for name in
+            ["orders", "pgleap_ab12cd_0", "pg_1_sync_2_3 PHYSICAL", "pg_1_sync_2_3_4", "pg_1_sync_%_3"]
+        {
+            assert!(!is_sync_slot(name), "{name}");
+        }
     }
 }

@@ -1,4 +1,7 @@
-//! The connection to the agent of an old node.
+//! The connection to the agent of the node that is read.
+
+use std::convert::Infallible;
+use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
@@ -9,6 +12,8 @@ use tonic::{Response, Status};
 
 use crate::error::{Code, Diagnostic, Result, StepError, required};
 use crate::peer_client;
+
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Source {
     client: CopySourceClient<Channel>,
@@ -49,13 +54,8 @@ impl Source {
         }
     }
 
-    pub async fn take(&self, tag: &str, protects_standby: bool, min_lsn: u64) -> Result<CopySnapshot> {
-        let request = TakeSnapshotRequest {
-            source: Some(self.request()),
-            tag: tag.to_owned(),
-            protects_standby,
-            min_lsn,
-        };
+    pub async fn take(&self, tag: &str, kind: TakeSnapshotRequest) -> Result<CopySnapshot> {
+        let request = TakeSnapshotRequest { source: Some(self.request()), tag: tag.to_owned(), ..kind };
         self.reply(self.client().take_snapshot(request).await)
     }
 
@@ -69,6 +69,14 @@ impl Source {
             return Ok(());
         }
         Err(StepError::new(Code::CopyInterrupted, format!("node {} has another snapshot", self.node.name)))
+    }
+
+    /// Renews the snapshot until it is lost.
+    pub async fn keep(&self, snapshot: &CopySnapshot) -> Result<Infallible> {
+        loop {
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            self.renew(snapshot).await?;
+        }
     }
 
     pub async fn release(&self) -> Result<()> {

@@ -1,4 +1,4 @@
-//! One database of the new primary: its sessions, and the calls of `target.sql`.
+//! One database that receives rows: its sessions, and the calls of `target.sql`.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl<'a> Target<'a> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(session);
     }
 
-    pub(super) fn fill(&self, template: &'static str) -> String {
+    pub fn fill(&self, template: &'static str) -> String {
         template.replace("{copy}", &ident(&ddl::copy_schema(self.tag))).replace("{schema}", &ident(self.tag))
     }
 

@@ -1,27 +1,24 @@
 //! One wave: copies tables from one snapshot while the subscription is disabled, and builds their indexes.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures::future::ready;
 use futures::{StreamExt, TryStreamExt, stream};
 use pgleap_proto::step::LogicalCopy;
-use pgleap_proto::traffic::{CopyOptions, CopySnapshot};
+use pgleap_proto::traffic::{CopySnapshot, TakeSnapshotRequest};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio_postgres::Row;
 use tokio_postgres::types::Json;
 
 use super::meter::Meter;
 use super::source::Source;
-use super::table::Table;
+use super::table::{Loader, Table};
 use super::target::Target;
-use super::{is_transient, reader};
+use super::{is_transient, reader, wave_table};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, required};
 use crate::wait::Wait;
 
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// How long to wait for the agent of a standby whose snapshot may still exist.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -38,19 +35,6 @@ const BUILDS: &str = "SELECT relation, relation::regclass::text, activity, state
 struct Snapshots {
     primary: CopySnapshot,
     standby: Option<CopySnapshot>,
-}
-
-/// What the tables of a wave share.
-pub(super) struct Loader<'a> {
-    pub cx: &'a Context,
-    pub target: &'a Target<'a>,
-    pub meter: &'a Meter,
-    pub options: &'a CopyOptions,
-    pub source: &'a Source,
-    pub snapshot: &'a CopySnapshot,
-    pub encoding: String,
-    pub jobs: usize,
-    pub permits: Semaphore,
 }
 
 pub struct Wave<'a> {
@@ -103,22 +87,8 @@ impl Wave<'_> {
             .await
             .map_err(|error| StepError::from_error(&error))?;
         target.query("SELECT {copy}.set_domain_checks(false)", &[]).await?;
-        let (options, jobs, encoding) = (
-            required(&params.options, "options")?,
-            self.jobs(),
-            target.value("SELECT getdatabaseencoding()::text").await?,
-        );
-        let loader = Loader {
-            cx,
-            target,
-            meter,
-            options,
-            source,
-            snapshot,
-            encoding,
-            jobs,
-            permits: Semaphore::new(jobs),
-        };
+        let (options, jobs) = (required(&params.options, "options")?, self.jobs());
+        let loader = Loader::new(target, meter, (source, snapshot), jobs).await?;
 
         let (rows, end) =
             (target.query(WAITING, &[]).await?, Instant::now() + Duration::from_millis(options.wave_ms));
@@ -129,7 +99,8 @@ impl Wave<'_> {
         let loads = stream::iter(due).map(|(_, row)| self.load_table(&loader, row)).buffer_unordered(jobs);
         let errors = tokio::select! {
             errors = loads.try_filter_map(|error| ready(Ok(error))).try_collect() => errors?,
-            Err(error) = renew((primary, &snapshots.primary), (source, snapshot)) => return Err(error),
+            Err(error) = primary.keep(&snapshots.primary) => return Err(error),
+            Err(error) = source.keep(snapshot) => return Err(error),
         };
         source.release().await?;
         primary.release().await?;
@@ -143,8 +114,11 @@ impl Wave<'_> {
     }
 
     async fn load_table(&self, loader: &Loader<'_>, row: Row) -> Result<Option<StepError>> {
-        let table = Table::new(loader, &row);
-        let Err(error) = table.load().await else { return Ok(None) };
+        let table = Table::new(loader, row.get("of_schema"), row.get("name"));
+        let range_size = required(&self.params.options, "options")?.range_size;
+        let Err(error) = wave_table::load(&table, &row, range_size, &self.cx.report).await else {
+            return Ok(None);
+        };
         // The finished ranges are kept unless the table itself is the cause.
         if error.is(Code::PeerAgentUnreachable)
             || error.is(Code::ServerDown)
@@ -153,7 +127,7 @@ impl Wave<'_> {
             return Err(error);
         }
         loader.source.renew(loader.snapshot).await?;
-        self.postpone(table.relation, error.context(&table.label)).await
+        self.postpone(row.get("relation"), error.context(&table.label)).await
     }
 
     async fn build(&self, row: Row) -> Result<Option<(u32, StepError)>> {
@@ -204,10 +178,16 @@ impl Wave<'_> {
     }
 
     async fn take_snapshots(&self) -> Result<(Snapshots, Option<Source>)> {
-        let tag = self.target.tag;
+        let (tag, plain) = (self.target.tag, TakeSnapshotRequest::default);
         let (mut snapshots, mut source) = (
             Snapshots {
-                primary: self.primary.take(tag, self.params.standby.is_some(), 0).await?,
+                primary: self
+                    .primary
+                    .take(
+                        tag,
+                        TakeSnapshotRequest { protects_standby: self.params.standby.is_some(), ..plain() },
+                    )
+                    .await?,
                 standby: None,
             },
             None,
@@ -215,7 +195,8 @@ impl Wave<'_> {
         if self.params.standby.is_some() {
             let taken = async {
                 let standby = self.standby().await?;
-                standby.take(tag, false, snapshots.primary.lsn).await.map(|snapshot| (snapshot, standby))
+                let request = TakeSnapshotRequest { min_lsn: snapshots.primary.lsn, ..plain() };
+                standby.take(tag, request).await.map(|snapshot| (snapshot, standby))
             };
             match taken.await {
                 Ok((snapshot, standby)) => (snapshots.standby, source) = (Some(snapshot), Some(standby)),
@@ -223,19 +204,11 @@ impl Wave<'_> {
                     self.cx
                         .report
                         .log("pgleap", format!("this wave reads from the primary: {}", error.message));
-                    snapshots.primary = self.primary.take(tag, false, 0).await?;
+                    snapshots.primary = self.primary.take(tag, plain()).await?;
                 }
             }
         }
         self.target.query("UPDATE {copy}.state SET snapshots = $1", &[&Json(&snapshots)]).await?;
         Ok((snapshots, source))
-    }
-}
-
-async fn renew(primary: (&Source, &CopySnapshot), source: (&Source, &CopySnapshot)) -> Result<Infallible> {
-    loop {
-        tokio::time::sleep(RENEW_INTERVAL).await;
-        primary.0.renew(primary.1).await?;
-        source.0.renew(source.1).await?;
     }
 }

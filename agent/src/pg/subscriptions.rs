@@ -6,10 +6,13 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::schema_of;
 use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
+use tokio_postgres::error::SqlState;
 
 use super::sql::{self, Session, ident};
 use crate::error::{Result, WithContext};
 use crate::wait::Wait;
+
+const LOAD_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A subscription and how far it has applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -205,7 +208,7 @@ pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
 /// subscription.
 pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
     if find(session, name).await?.is_none() {
-        return Ok(());
+        return drop_load_origins(session).await;
     }
     fold(session, name).await?;
     let context = || format!("could not drop subscription \"{name}\"");
@@ -223,7 +226,21 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
         );
         session.batch_execute(&statements).await.with_context(context)?;
     }
-    Ok(())
+    drop_load_origins(session).await
+}
+
+/// Drops the origins with which a resynchronization was loading a table when its subscription was dropped.
+async fn drop_load_origins(session: &Session) -> Result<()> {
+    let drop = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE starts_with(roname, 'pgleap_load_') \
+        AND split_part(roname, '_', 3) NOT IN (SELECT oid::text FROM pg_subscription)";
+    // The load notices within a second that it is obsolete.
+    let wait = Wait::of(LOAD_EXIT_TIMEOUT);
+    loop {
+        match session.batch_execute(drop).await {
+            Err(error) if error.code() == Some(&SqlState::OBJECT_IN_USE) && wait.again().await => {}
+            result => return result.with_context(|| "could not drop the replication origins of a load"),
+        }
+    }
 }
 
 /// Removes positions of origins that have no name.

@@ -3,6 +3,7 @@
 //! `docs/design/ddl.md` explains the design.
 
 pub mod gap;
+mod load;
 pub mod publisher;
 mod tasks;
 
@@ -134,6 +135,10 @@ impl Resync<'_> {
             let call = match &task.action {
                 Action::DropSlot(slot) => Call::DropSlot(slot.clone()),
                 Action::RequestDefinition(request) => Call::SendDefinition(request.clone()),
+                Action::Load => {
+                    task.action = Action::Wait(self.load(task)?);
+                    continue;
+                }
                 _ => continue,
             };
             let is_slot = matches!(call, Call::DropSlot(_));

@@ -15,6 +15,8 @@ pub(super) enum Action {
     DropSlot(String),
     /// Pass this request for a definition to the publisher.
     RequestDefinition(String),
+    /// Load its rows, unless that is in progress.
+    Load,
     Compare,
     /// Nothing. The text says what is happening.
     Wait(String),
@@ -69,6 +71,7 @@ impl Tasks {
             let action = match row.get(2) {
                 "drop" => Action::DropSlot(row.get(3)),
                 "ask" => Action::RequestDefinition(row.get(3)),
+                "load" => Action::Load,
                 "compare" => Action::Compare,
                 "wait" => Action::Wait(row.get(3)),
                 "failed" => Action::Failed(row.get(3)),

@@ -30,6 +30,7 @@ mod prefetch;
 mod quorum;
 mod replay;
 mod resync;
+mod resync_load;
 mod sequences;
 mod skips;
 mod steps;

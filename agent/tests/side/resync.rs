@@ -68,9 +68,10 @@ pub fn resync_automatically(pair: &Pair) {
 }
 
 /// Nothing of a resynchronization is left on the publisher.
-fn check_clean(pair: &Pair, publisher: Side) {
+pub fn check_clean(pair: &Pair, publisher: Side) {
     let left = "SELECT slot_name FROM pg_replication_slots WHERE slot_name ~ '_sync_' \
         UNION ALL SELECT relname FROM pg_class WHERE relacl::text ~ 'follower' \
+        UNION ALL SELECT proname FROM pg_proc WHERE proname ~ '^read_as_' \
         UNION ALL SELECT nspname FROM pg_namespace WHERE nspacl::text ~ 'follower'";
     assert_eq!(pair.server(publisher).sql("app", left), "");
 }

@@ -15,6 +15,8 @@ pub const PLACEHOLDER_ROLE: &str = "pgleap: placeholder for a role of the publis
 
 /// The tag of a row of table `ddl` that stands for the resynchronization of a table.
 pub const RESYNC: &str = "RESYNC";
+/// The `srsublsn` of a table in state `s` that an agent is still loading (`ddl/resync_load.sql`).
+pub const LOADING_LSN: &str = "FFFFFFFF/FFFFFFFF";
 /// The tag of a row that stands for the comparison of a rewritten table.
 pub const COMPARE: &str = "COMPARE";
 /// The tag of a row that stands for a gap in replication.
@@ -33,7 +35,7 @@ pub const HANDOVER: &str = "HANDOVER";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// Functions refer to those of later scripts.
-const SCRIPTS: [&str; 23] = [
+const SCRIPTS: [&str; 24] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -51,6 +53,7 @@ const SCRIPTS: [&str; 23] = [
     include_str!("ddl/apply.sql"),
     include_str!("ddl/definition.sql"),
     include_str!("ddl/resync.sql"),
+    include_str!("ddl/resync_load.sql"),
     include_str!("ddl/resync_publisher.sql"),
     include_str!("ddl/continuity.sql"),
     include_str!("ddl/gap_ddl.sql"),
@@ -143,6 +146,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{unusable}", identity::UNUSABLE)
         .replace("{later}", &MAX_INLINE_BYTES.to_string())
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
+        .replace("{loading_lsn}", &list(&[LOADING_LSN]))
         .replace("{lost}", &list(&[LOST]))
         .replace("{schema_name}", &list(&[schema]))
         .replace("{copy}", &ident(&copy_schema(schema)))
@@ -265,7 +269,7 @@ mod tests {
             true,
         );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ lock lost publishable portable";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::Api;
 use super::error::{find, invalid, refused};
-use crate::driver::ThroughputCalls;
+use crate::driver::{ThroughputCalls, greet};
 use crate::explain::explain_status;
 use crate::raft::audit::Authorized;
 
@@ -30,15 +30,17 @@ impl Api {
     ) -> Result<ThrottleReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &name)?;
-        let is_due = operation.is_upgrading()
-            && operation.plan.copy_step().is_some_and(|step| !operation.is_done(step));
-        let Some(topology) = operation.plan.traffic_topology().filter(|_| is_due) else {
+        let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.is_upgrading()) else {
             return Err(invalid(Diagnostic::unspecified(format!(
-                "no logical copy of \"{name}\" is in progress"
+                "no operation of \"{name}\" is in progress"
             ))));
         };
+        let subscriber = topology.leader(operation.traffic.writer.other());
         let call = async {
-            let (mut client, target) = self.throughput(operation, &topology.new).await?;
+            greet(&self.raft, &self.agents, &caller.peer.to_string(), subscriber)
+                .await
+                .map_err(Status::unavailable)?;
+            let (mut client, target) = self.throughput(operation, subscriber).await?;
             client.limit_copy(LimitCopyRequest { target: Some(target), bytes_per_second }).await
         };
         timeout(5 * RPC_TIMEOUT, call)
@@ -47,7 +49,7 @@ impl Api {
             .map_err(|status| {
                 let message = format!(
                     "could not set the limit on host \"{}\": {}",
-                    topology.new.host,
+                    subscriber.host,
                     explain_status(&status)
                 );
                 Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message)

@@ -55,6 +55,11 @@ pub(super) struct Handshake<'a> {
     pub(super) by: &'a str,
 }
 
+/// A handshake before a single call of the API, which an agent would refuse after a restart.
+pub(crate) async fn greet<T>(raft: &Raft, agents: &Agents, by: &str, at: &OnHost<T>) -> Result<(), String> {
+    Handshake { raft, agents, by }.greet(&at.host, &at.agent, RecordWhen::Identity).await.map(drop)
+}
+
 impl Handshake<'_> {
     /// Makes a handshake with the agent of `host` and records its identity as `record` requires. The error
     /// says why the agent is unreachable, or why its reply was not recorded.

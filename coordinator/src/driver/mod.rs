@@ -58,6 +58,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+pub(crate) use agent_handshake::greet;
 pub use agents::{Agents, Connect, IsClosed, Link, ThroughputCalls, Unreachable};
 pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use copy_rows::copy_local_writes;

@@ -52,14 +52,9 @@ impl Plan {
         hosts.filter(|host| !self.shared_hosts.contains(*host)).collect()
     }
 
-    /// The step that copies the rows, if the new cluster is seeded by logical copy.
-    pub fn copy_step(&self) -> Option<&PlannedStep> {
-        self.steps.iter().find(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
-    }
-
     /// Whether the new cluster is seeded by logical copy.
     pub fn is_copy(&self) -> bool {
-        self.copy_step().is_some()
+        self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
     }
 
     /// The step with this id.

@@ -114,10 +114,11 @@ async fn busy_tables_are_resynchronized_in_both_directions() -> Result<()> {
 async fn large_rewrite_is_copied_in_background() -> Result<()> {
     let mut scenario = Scenario::ready(&[]).await?;
     scenario.load(ledger::Options::light(50.0)).await?;
-    let (publisher, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
+    let (publisher, database) = (&scenario.leader(Side::Old).clone(), &scenario.databases[0].clone());
     let fill = "SET ROLE app; CREATE TABLE shop.archive (id int PRIMARY KEY, scan text); ALTER TABLE shop.archive ALTER scan SET STORAGE PLAIN; \
         INSERT INTO shop.archive SELECT g, g || repeat('x', 7800) FROM generate_series(1, 140000) g";
     publisher.execute(database, fill).await?;
+    scenario.fleet.pgleap_ok(&["throttle", &scenario.fleet.name, "1MB"]).await?;
     publisher
         .execute(database, "SET ROLE app; ALTER TABLE shop.archive ADD token uuid DEFAULT gen_random_uuid()")
         .await?;
@@ -126,6 +127,11 @@ async fn large_rewrite_is_copied_in_background() -> Result<()> {
         Ok(status.contains("is being resynchronized on node").then_some(()))
     });
     scenario.explain(held.await).await?;
+    // The agent loads it in ranges, and starts again after its own restart.
+    let loads = "SELECT 1 FROM pg_stat_progress_copy JOIN pg_stat_activity USING (pid) WHERE application_name = 'pgleap' AND tuples_processed > 0";
+    scenario.leader(Side::New).until(database, loads).await?;
+    scenario.fleet.restart_agent("n1").await?;
+    scenario.fleet.pgleap_ok(&["throttle", &scenario.fleet.name, "off"]).await?;
     settles(&scenario, "SELECT sum(hashtext(token::text))::text FROM shop.archive").await?;
     publisher.execute(database, "SET ROLE app; DROP TABLE shop.archive").await?;
     scenario.switch().await?;

@@ -43,7 +43,7 @@ impl Step for CopyRowsStep {
             .persist(|| async {
                 tokio::select! {
                     result = request.copy_all(&meter, &amounts) => result,
-                    Err(error) = meter.run(cx, &request.node.name) => Err(error),
+                    Err(error) = meter.run(&cx.config.state_dir, &cx.operation, &request.node.name, |progress| cx.report.publish(progress)) => Err(error),
                 }
             })
             .await

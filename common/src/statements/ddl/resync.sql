@@ -4,7 +4,7 @@
 --
 --   tag       step       meaning
 --   RESYNC    stale      The table's changes are skipped. Its definition is needed.
---             copying    A table synchronization worker copies its rows. Then its definition is needed again.
+--             copying    A table synchronization worker or the agent (resync_load.sql) copies its rows. Then its definition is needed again.
 --             comparing  The agent has to compare its rows.
 --             abandoned  The slot of a copy that was stopped has to be dropped.
 --             unloaded   During the initial copy: the table's changes are skipped, and the agent has to copy its rows.
@@ -44,7 +44,7 @@ CREATE FUNCTION {schema}.set_task(of_table oid, new_tag text, new_step text, mor
 LANGUAGE plpgsql SET session_replication_role = origin AS $$
 DECLARE
   task uuid := (SELECT id FROM {schema}.tasks() WHERE relation = of_table);
-  added jsonb := more || jsonb_build_object('relation', of_table, 'step', new_step, 'token', gen_random_uuid(), 'asked', false,
+  added jsonb := more || jsonb_build_object('relation', of_table, 'step', new_step, 'token', gen_random_uuid(), 'asked', false, 'load', NULL,
     'until', pg_current_wal_insert_lsn(), 'begun', clock_timestamp());
   name jsonb := jsonb_build_object('table', coalesce(of_table::regclass::text, more ->> 'slot'));
 BEGIN
@@ -66,6 +66,8 @@ CREATE FUNCTION {schema}.sync_slot(of_table text) RETURNS text LANGUAGE sql STAB
   SELECT format('pg_%s_sync_%s_%s', {schema}.subscription(), of_table, system_identifier) FROM pg_control_system()
 $$;
 
+CREATE FUNCTION {schema}.sync_origin(of_table oid) RETURNS text LANGUAGE sql STABLE AS $$ SELECT format('pg_%s_%s', {schema}.subscription(), of_table) $$;
+
 -- Whether a table's rows are being copied, or the copy catches up.
 CREATE FUNCTION {schema}.is_copying(of_table oid) RETURNS boolean LANGUAGE sql STABLE AS $$
   SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = {schema}.subscription() AND srrelid = of_table AND srsubstate <> 'r')
@@ -80,7 +82,8 @@ BEGIN
   FOREACH id IN ARRAY ARRAY(SELECT oid FROM pg_class WHERE oid = ANY ({schema}.with_descendants(root)) AND relkind IN ('r', 'p')) LOOP
     IF {schema}.is_copying(id) THEN
       PERFORM pg_terminate_backend(pid) FROM pg_stat_subscription WHERE subid = {schema}.subscription() AND relid = id;
-      PERFORM {schema}.set_task(NULL, 'RESYNC', 'abandoned', jsonb_build_object('slot', {schema}.sync_slot(id::text), 'origin', format('pg_%s_%s', {schema}.subscription(), id)));
+      PERFORM pg_terminate_backend(pid) FROM {schema}.loaders(id) AS pid;
+      PERFORM {schema}.set_task(NULL, 'RESYNC', 'abandoned', jsonb_build_object('slot', {schema}.sync_slot(id::text), 'origin', {schema}.sync_origin(id)));
     END IF;
     PERFORM {schema}.subscribe(ARRAY[id], '{}'), {schema}.set_task(id, 'RESYNC', 'stale', CASE id WHEN root THEN more ELSE '{}' END);
   END LOOP;
@@ -205,6 +208,7 @@ BEGIN
     -- In this state, the worker first drops a slot that an earlier copy has left.
     UPDATE pg_subscription_rel SET srsubstate = 'd', srsublsn = coalesce(srsublsn, '0/0') FROM jsonb_array_elements(tables) AS d
     WHERE srsubid = {schema}.subscription() AND srrelid = {schema}.relation(d -> 'name') AND d -> 'published' = 'true';
+    PERFORM {schema}.plan_loads(ids, answer -> 'large');
   EXCEPTION WHEN OTHERS THEN
     IF {schema}.is_transient(SQLSTATE) THEN RAISE; END IF;
     GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
@@ -235,13 +239,16 @@ BEGIN
   WHERE d.id = t.id AND t.step <> 'abandoned' AND (c.oid IS NULL OR t.step = 'comparing'
     AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = {schema}.subscription() AND srrelid = t.relation));
   -- A statement that waits for the lock of a copy would hold up the whole database.
-  PERFORM pg_terminate_backend(copy.pid) FROM pg_stat_subscription copy JOIN pg_stat_subscription apply USING (subid)
-  WHERE subid = {schema}.subscription() AND copy.relid IS NOT NULL AND apply.relid IS NULL AND copy.pid = ANY (pg_blocking_pids(apply.pid));
+  PERFORM pg_terminate_backend(blocker) FROM pg_stat_subscription apply, unnest(pg_blocking_pids(apply.pid)) AS blocker
+  WHERE subid = {schema}.subscription() AND relid IS NULL
+    AND blocker IN (SELECT pid FROM pg_stat_subscription WHERE subid = apply.subid AND relid IS NOT NULL UNION ALL SELECT {schema}.loaders(NULL));
+  PERFORM {schema}.drop_unused_load_origins();
   FOR task IN SELECT t.*, r.srsubstate FROM {schema}.tasks() AS t JOIN pg_subscription_rel r ON r.srsubid = {schema}.subscription() AND r.srrelid = t.relation
       WHERE t.step = 'copying' AND r.srsubstate IN ('d', 'f') AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subid = r.srsubid AND relid = t.relation) LOOP
     IF task.srsubstate = 'f' THEN
       -- Catching up fails for good at changes of any table or column that the apply worker has dropped meanwhile.
-      PERFORM {schema}.make_stale(task.relation);
+      -- After a load, the worker may not have started yet.
+      PERFORM {schema}.make_stale(task.relation) WHERE task.facts ->> 'load' IS NULL OR {schema}.copy_failures() <> (task.facts -> 'failures')::bigint;
     ELSIF {schema}.copy_failures() >= (task.facts -> 'failures')::bigint + 3 THEN
       PERFORM {schema}.make_stale(task.relation), {schema}.fail_task(task.id, 'the copy of its rows keeps failing; see the server log of the subscriber');
     END IF;
@@ -258,6 +265,7 @@ $$;
 -- The agent calls this every few seconds. It returns each task with what the agent has to do for it:
 --   drop     have the publisher drop the slot in `argument`, then call `task_done`
 --   ask      pass `argument` to the publisher's `send_definition`, then call `task_done`
+--   load     load the rows, unless that is in progress
 --   compare  compare the rows, then call `task_done`
 --   wait     nothing; `argument` says what is happening
 --   failed   nothing; `argument` says why
@@ -278,6 +286,8 @@ BEGIN
       SELECT 'drop', task.facts ->> 'slot' INTO action, argument;
     ELSIF task.step = 'comparing' THEN
       SELECT 'compare', NULL INTO action, argument;
+    ELSIF task.facts ->> 'load' IN ('due', 'started') AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.facts ->> 'origin' = {schema}.sync_origin(task.relation)) THEN
+      SELECT 'load', NULL INTO action, argument;
     ELSIF {schema}.is_copying(task.relation) THEN
       argument := CASE WHEN EXISTS (SELECT FROM pg_stat_subscription WHERE relid = task.relation) THEN 'copying rows' || {schema}.copy_progress(task.relation)
         ELSE 'waiting for a table synchronization worker' END;

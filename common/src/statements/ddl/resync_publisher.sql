@@ -78,6 +78,7 @@ DECLARE
   family oid[];
   matview oid;
   definitions jsonb;
+  large jsonb;
   problem text;
 BEGIN
   -- No DDL may commit between reading the catalogs and this transaction's commit.
@@ -92,6 +93,7 @@ BEGIN
       -- The apply worker notices that a table is no longer ready only when the publisher describes it again.
       PERFORM {schema}.allow_copy(family) WHERE request -> 'seeding' IS DISTINCT FROM 'true';
       PERFORM {schema}.invalidate(family);
+      large := {schema}.names(ARRAY(SELECT t FROM unnest(family) AS t WHERE pg_table_size(t) >= {schema}.min_load_bytes()));
     ELSIF request -> 'last' = 'true' THEN
       PERFORM {schema}.disallow_copies();
     END IF;
@@ -99,7 +101,7 @@ BEGIN
   EXCEPTION WHEN raise_exception THEN
     problem := SQLERRM;
   END;
-  PERFORM {schema}.send('DEFINITION', NULL, '{}', jsonb_build_object('request', request, 'definitions', definitions, 'refusal', problem,
+  PERFORM {schema}.send('DEFINITION', NULL, '{}', jsonb_build_object('request', request, 'definitions', definitions, 'refusal', problem, 'large', large,
     'keywords', ARRAY(SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')
       INTERSECT (SELECT attname::text FROM pg_attribute WHERE attrelid = ANY (family) UNION SELECT request #>> '{name,0}')),
     'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'), NULL);
