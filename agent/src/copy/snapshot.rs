@@ -32,7 +32,8 @@ const YIELD: &str = "SELECT pg_terminate_backend(held.pid) FROM pg_locks held JO
     WHERE EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'relation') AND held.granted AND NOT wanted.granted AND wanted.mode = 'AccessExclusiveLock' \
     AND locktype = 'relation' AND a.application_name = 'pgleap_copy' AND a.usename = current_user";
 
-const HAS_SLOT: &str = "SELECT FROM pg_replication_slots WHERE slot_name::text = $1";
+const HAS_SLOT: &str =
+    "SELECT FROM pg_replication_slots WHERE starts_with(slot_name, $1) AND database = current_database()";
 
 /// By data directory.
 static SNAPSHOTS: Mutex<BTreeMap<String, Arc<Snapshot>>> = Mutex::const_new(BTreeMap::new());
@@ -60,6 +61,17 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
     if sql::in_recovery(&session).await? != (request.min_lsn > 0) {
         return Err(StepError::new(Code::ReplicationPositionLost, "its cluster has failed over").context(context())
 .with_hint("A logical copy cannot continue with another primary. Cancel the operation and start a new one."));
+    }
+    // The copy is useless without this slot. A standby has none.
+    let slot = match request {
+        _ if request.min_lsn > 0 => None,
+        TakeSnapshotRequest { slot, tag, .. } if slot.is_empty() => Some(tag.clone()),
+        TakeSnapshotRequest { slot, .. } => Some(slot.clone()),
+    };
+    if request.slot.is_empty() && is_dropped(&watcher, slot.as_deref()).await {
+        return Err(StepError::new(Code::ReplicationPositionLost, "its replication slot was dropped")
+            .context(context())
+            .with_hint("Cancel the operation and start a new one."));
     }
     let lsn = if request.min_lsn > 0 {
         on_standby(&session, &watcher, Lsn(request.min_lsn)).await
@@ -92,7 +104,7 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
         session: session.into(),
         renewed: Instant::now().into(),
     });
-    tokio::spawn(watch(Arc::downgrade(&snapshot), watcher, request.slot.clone()));
+    tokio::spawn(watch(Arc::downgrade(&snapshot), watcher, slot));
     SNAPSHOTS.lock().await.insert(snapshot.node.data_dir.clone(), snapshot);
     Ok(exported)
 }
@@ -177,14 +189,17 @@ async fn set_functions(session: &Session, tag: &str, are_wanted: bool) -> Result
     last_value(session, &format!("{settings};\n{}", include_str!("read_as.sql"))).await.map(drop)
 }
 
-async fn watch(snapshot: Weak<Snapshot>, session: Session, slot: String) {
+/// Whether the database has no slot with this prefix. Other statements report a lost session.
+async fn is_dropped(session: &Session, slot: Option<&str>) -> bool {
+    slot.is_some() && session.fetch(HAS_SLOT, &[&slot]).await.is_ok_and(|rows| rows.is_empty())
+}
+
+async fn watch(snapshot: Weak<Snapshot>, session: Session, slot: Option<String>) {
     loop {
         tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         let Some(snapshot) = snapshot.upgrade() else { return };
-        let is_obsolete =
-            !slot.is_empty() && session.fetch(HAS_SLOT, &[&slot]).await.is_ok_and(|rows| rows.is_empty());
         if session.fetch(YIELD, &[]).await.is_err()
-            || is_obsolete
+            || is_dropped(&session, slot.as_deref()).await
             || snapshot.renewed.lock().await.elapsed() > LEASE_TIME
         {
             // Under the lock, because the next snapshot creates the functions again.

@@ -2,8 +2,10 @@
 
 use anyhow::{Result, ensure};
 use pgleap_tests::applications::Applications;
+use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::postgres::connect;
-use pgleap_tests::harness::{Fleet, FleetOptions, eventually};
+use pgleap_tests::harness::small_disk::SmallDisk;
+use pgleap_tests::harness::{Fleet, FleetOptions, Server, eventually};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::{self, Side};
@@ -249,6 +251,87 @@ async fn under_patroni_in_many_waves() -> Result<()> {
     scenario.fleet.wait_done(LIMIT).await?;
     applications.require_same(old, new).await?;
     prove(scenario).await
+}
+
+/// The stopped operation must not keep a snapshot on the primary either.
+#[tokio::test(flavor = "multi_thread")]
+async fn guard_protects_the_primary_from_a_slow_copy() -> Result<()> {
+    if !OsUser::may("a small disk") {
+        return Ok(());
+    }
+    let mut scenario = begin(switching::options(&[]), &[("max_rate", "1kB")]).await?;
+    scenario.stop_load().await?;
+    scenario.fleet.file.guard = [("warn_free", "400MB"), ("hold_free", "300MB"), ("release_free", "200MB")]
+        .map(|(key, free)| (key.into(), format!("'{free}'")))
+        .into();
+    scenario.fleet.apply().await?;
+    let (fleet, old) = (&scenario.fleet, scenario.leader(Side::Old));
+    let (directory, wal) = (fleet.base.make_dir("wal")?, old.data_dir.join("pg_wal"));
+    let disk = SmallDisk::mount(&directory, 2048)?;
+    fleet.base.user.own(&directory)?;
+    old.stop(&fleet.base).await?;
+    let moved = directory.join("pg_wal");
+    fleet.base.run("mv", &[&wal.to_string_lossy(), &moved.to_string_lossy()]).await?;
+    std::os::unix::fs::symlink(moved, wal)?;
+    old.start(&fleet.base).await?;
+    old.until("postgres", "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'").await?;
+
+    scenario.start().await?;
+    until_copied(&scenario, 0).await?;
+    // Dropping the slots has to free more than `wal_keep_size` and the last checkpoint retain.
+    old.execute(
+        "shop",
+        "SELECT pg_logical_emit_message(false, 'load', repeat('x', 1 << 20)) FROM generate_series(1, 256); CHECKPOINT",
+    )
+    .await?;
+    disk.leave_free(150)?;
+    let stopped = fleet.wait_stopped("the guard", LIMIT).await?;
+    ensure!(stopped.code == "PGL-6003", "{}: {}", stopped.code, stopped.reason);
+    for node in &fleet.old.nodes {
+        until_no_snapshot(node).await?;
+    }
+    old.execute("shop", "INSERT INTO truncated VALUES (7, 7)").await?;
+    scenario.cancel().await?;
+    scenario.nothing_of_the_new_cluster()?;
+    scenario.nothing_is_left(Side::Old).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+async fn until_no_snapshot(server: &Server) -> Result<()> {
+    let sql = "SELECT 1 FROM pg_stat_activity WHERE application_name = 'pgleap_copy' OR application_name = 'pgleap' \
+               AND xact_start < now() - interval '3 s' OR query ~ 'pg_export_snapshot' AND pid <> pg_backend_pid() HAVING count(*) = 0";
+    server.until("postgres", sql).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_of_the_old_cluster_stops_the_copy() -> Result<()> {
+    let mut scenario = begin(crate::side_by_side::under_patroni(), &[("max_rate", "1kB")]).await?;
+    scenario.stop_load().await?;
+    scenario.start().await?;
+    until_copied(&scenario, 0).await?;
+    let [primary, standby] = [0, 1].map(|index| scenario.fleet.old.nodes[index].clone());
+    // Without this, Patroni restarts a primary that has crashed.
+    scenario.patroni(Side::Old)?.configure(&serde_json::json!({"primary_start_timeout": 0})).await?;
+    primary.kill().await?;
+    standby.until("postgres", "SELECT 1 WHERE NOT pg_is_in_recovery()").await?;
+    let stopped = scenario.fleet.wait_stopped("the failover", LIMIT).await?;
+    // The agent or the coordinator may notice it first.
+    ensure!(
+        ["PGL-2604", "PGL-3005"].contains(&stopped.code.as_str()),
+        "{}: {}",
+        stopped.code,
+        stopped.reason
+    );
+    until_no_snapshot(&standby).await?;
+    scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
+    scenario.cancel().await?;
+    scenario.nothing_of_the_new_cluster()?;
+    let left = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^pgleap' UNION SELECT slot_name FROM pg_replication_slots WHERE slot_name ~ '^pgleap'";
+    let left = standby.value("shop", left).await?;
+    ensure!(left.is_none(), "{left:?}");
+    scenario.fleet.passed();
+    Ok(())
 }
 
 /// A rehearsal validates all rows.

@@ -39,14 +39,19 @@ impl Step for CopyRowsStep {
             marker::read_file(&request.amounts_file())?.unwrap_or_default();
         let meter =
             Meter::new(amounts.values().copied().sum(), required(&self.0.options, "options")?.max_rate);
-        request
+        let copied = request
             .persist(|| async {
                 tokio::select! {
                     result = request.copy_all(&meter, &amounts) => result,
                     Err(error) = meter.run(&cx.config.state_dir, &cx.operation, &request.node.name, |progress| cx.report.publish(progress)) => Err(error),
                 }
             })
-            .await
+            .await;
+        // The operation may remain stopped for long.
+        if copied.is_err() {
+            request.release_snapshots().await;
+        }
+        copied
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
@@ -55,16 +60,22 @@ impl Step for CopyRowsStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let request = Request::of(cx, &self.0)?;
-        for at in self.0.standby.iter().chain([request.primary]) {
-            if let Err(error) = async { request.connect(at).await?.release().await }.await {
-                cx.report.log("pgleap", format!("a snapshot may remain until it expires: {}", error.message));
-            }
-        }
+        request.release_snapshots().await;
         request.kill().await
     }
 }
 
 impl Request<'_> {
+    async fn release_snapshots(&self) {
+        for at in self.params.standby.iter().chain([self.primary]) {
+            if let Err(error) = async { self.connect(at).await?.release().await }.await {
+                self.cx
+                    .report
+                    .log("pgleap", format!("a snapshot may remain until it expires: {}", error.message));
+            }
+        }
+    }
+
     async fn copy_all(&self, meter: &Meter, amounts: &BTreeMap<String, Amount>) -> Result<()> {
         let (node, tag, slots) = (self.node, &self.cluster.tag, self.slots());
         self.start().await?;
