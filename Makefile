@@ -123,12 +123,10 @@ bench-apply: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --bins
 	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- reads cached prewarm
 
-# It times one step between two failpoints, which release builds lack.
-bench-copy: PROFILE ?= dev
-bench-copy: setup-servers
-	tests/setup/packages.sh pgcopydb
+bench-copy: PROFILE ?= release
+bench-copy: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --bins
-	$(CARGO) run --profile $(PROFILE) --bin bench_apply -- copy
+	peer=$$(tests/setup/newest.sh /usr/bin/pgcopydb) && PATH="$${peer%/*}:$$PATH" $(CARGO) run --profile $(PROFILE) --bin bench_apply -- copy
 
 # With debug builds, like that of the release with which it compares.
 bench-idle: setup-newest-release

@@ -42,5 +42,5 @@ for spec in 15 16 17 18 15-security "$@"; do
 done
 patroni=$(./patroni.sh)
 provide PGLEAP_PATRONI_BIN "$patroni" "$patroni/patroni"
-pgbouncer=$(./pgbouncer.sh)
+pgbouncer=$(./newest.sh /usr/sbin/pgbouncer)
 provide PGLEAP_NEWEST_PGBOUNCER "$pgbouncer" "$pgbouncer"

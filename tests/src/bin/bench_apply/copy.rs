@@ -1,52 +1,56 @@
 //! Copies the same tables with pgleap, with `copy_data = true` and with pgcopydb, between the same two servers.
 
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use pgleap_common::failpoint::STEP_FAILPOINTS;
 use pgleap_common::units::bytes;
 use pgleap_tests::benchmark::{say, setting, table};
 use pgleap_tests::harness::postgres::SUPERUSER;
 use pgleap_tests::harness::{Fleet, FleetOptions, Server};
-use pgleap_tests::scenario::LIMIT;
 
 const TABLES: u32 = 4;
+const TIMEOUT: Duration = Duration::from_secs(3600);
 const CREATE: &str =
     "CREATE TABLE NAME (id bigint, token uuid, customer int, at timestamptz, amount numeric, note text)";
 const FILL: &str = "INSERT INTO NAME SELECT n, md5(n::text)::uuid, random() * 100000, now() - random() * interval '1 year', n / 100.0, repeat(md5(n::text), 3) FROM generate_series(1, ROWS) AS n";
 const INDEX: &str =
     "ALTER TABLE NAME ADD PRIMARY KEY (id), ADD UNIQUE (token); CREATE INDEX ON NAME (customer, at)";
 
+/// Exists while the step `copy_rows` is due. Release builds have no failpoints.
+const AMOUNTS_FILE: &str = "pgleap.amounts";
+
 pub async fn run() -> Result<()> {
     let rows = setting("PGLEAP_BENCH_ROWS").unwrap_or(8_000_000);
-    measure(rows / 10).await?;
-    measure(rows).await
+    let tables = setting("PGLEAP_BENCH_TABLES").unwrap_or(2000);
+    for (tables, rows) in
+        [(TABLES, rows / 10), (TABLES, rows), (tables / 10, tables * 10), (tables, tables * 100)]
+    {
+        if rows > 0 {
+            measure(tables, rows).await?;
+        }
+    }
+    Ok(())
 }
 
-async fn measure(rows: u32) -> Result<()> {
-    let mut fleet = Fleet::make(FleetOptions { traffic: None, ..super::options().fleet }).await?;
+async fn measure(tables: u32, rows: u32) -> Result<()> {
+    let mut options = FleetOptions { traffic: None, ..super::options().fleet };
+    // As in production. The new cluster inherits the settings.
+    options.old.fsync = setting("PGLEAP_BENCH_FSYNC") != Some(0);
+    options.old.settings.push(("shared_buffers".into(), "512MB".into()));
+    let mut fleet = Fleet::make(options).await?;
     fleet.file.copy.push(("wave_time".into(), "\"10m\"".into()));
-    let old = fleet.old.primary();
-    for_tables(
-        old,
-        "postgres",
-        &[CREATE, &FILL.replace("ROWS", &(rows / TABLES).to_string()), INDEX, "VACUUM ANALYZE NAME"],
-    )
-    .await?;
+    let (old, fill) = (fleet.old.primary(), FILL.replace("ROWS", &(rows / tables).to_string()));
+    for_tables(old, "postgres", tables, &[CREATE, &fill, INDEX, "VACUUM ANALYZE NAME"]).await?;
+    old.execute("postgres", "CHECKPOINT").await?;
     fleet.apply().await?;
-    let [first, last] = [1, 3].map(|at| format!("{}@convert.copy_rows", STEP_FAILPOINTS[at]));
-    fleet.hold("n1", &first)?;
-    fleet.hold("n1", &last)?;
+    nix::unistd::sync();
     fleet.pgleap_ok(&["start", "ledger", "--accept-warnings"]).await?;
-    fleet.held("n1", &first, LIMIT).await?;
-    let mut results = table(&[&format!("{rows} rows"), "time", "CPU time"]);
-    results.add_row(
-        timed("pgleap", async {
-            fleet.release("n1", &first)?;
-            fleet.held("n1", &last, LIMIT).await
-        })
-        .await?,
-    );
+    fleet.pgleap_ok(&["hold", "ledger", "--at", "upgrade"]).await?;
+    let amounts = fleet.new_leader().data_dir.join(AMOUNTS_FILE);
+    until_exists(&amounts, true).await?;
+    let mut results = table(&[&format!("{rows} rows in {tables} tables"), "time", "CPU time"]);
+    results.add_row(timed("pgleap", until_exists(&amounts, false)).await?);
     for (name, _, peak) in fleet.memory() {
         say(&format!("peak memory of {name}: {}", bytes(peak)))?;
     }
@@ -68,7 +72,7 @@ async fn measure(rows: u32) -> Result<()> {
     for database in ["native", "peer"] {
         new.execute("postgres", &format!("CREATE DATABASE {database}")).await?;
     }
-    for_tables(new, "native", &[CREATE, INDEX]).await?;
+    for_tables(new, "native", tables, &[CREATE, INDEX]).await?;
     let native = async {
         new.execute(
             "native",
@@ -77,28 +81,34 @@ async fn measure(rows: u32) -> Result<()> {
         .await?;
         new.execute("native", "DO $$ BEGIN WHILE EXISTS (SELECT FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')) LOOP PERFORM pg_sleep(0.1); END LOOP; END $$; CHECKPOINT").await
     };
+    nix::unistd::sync();
     results.add_row(timed("copy_data = true", native).await?);
     let (path, directory) = (
         format!("PATH={}:{}", new.bin_dir.display(), std::env::var("PATH")?),
         fleet.base.make_dir("pgcopydb")?.display().to_string(),
     );
-    let help = fleet.base.run("env", &[&path, "sh", "-c", "pgcopydb clone --help 2>&1"]).await?;
     let peer = async {
         let (from, to) = (url(old, "postgres"), url(new, "peer"));
         let mut arguments =
             vec![path.as_str(), "pgcopydb", "clone", "--dir", &directory, "--source", &from, "--target", &to];
-        arguments.extend(["--table-jobs", &jobs, "--index-jobs", &jobs]);
-        arguments
-            .extend(["--use-copy-binary", "--skip-vacuum"].into_iter().filter(|flag| help.contains(flag)));
+        arguments.extend([
+            "--table-jobs",
+            &jobs,
+            "--index-jobs",
+            &jobs,
+            "--use-copy-binary",
+            "--skip-vacuum",
+        ]);
         fleet.base.run("env", &arguments).await?;
         new.execute("peer", "CHECKPOINT").await
     };
+    nix::unistd::sync();
     let peer = timed("pgcopydb", peer).await;
     say(&results.add_rows(peer.as_ref().ok()).to_string())?;
     peer?;
     for database in ["postgres", "native", "peer"] {
         ensure!(
-            new.until(database, "SELECT count(*) FROM t0").await? == (rows / TABLES).to_string(),
+            new.until(database, "SELECT count(*) FROM t0").await? == (rows / tables).to_string(),
             "{database} lacks rows"
         );
     }
@@ -106,11 +116,21 @@ async fn measure(rows: u32) -> Result<()> {
     Ok(())
 }
 
-async fn for_tables(server: &Server, database: &str, statements: &[&str]) -> Result<()> {
-    for at in 0..TABLES {
+async fn for_tables(server: &Server, database: &str, tables: u32, statements: &[&str]) -> Result<()> {
+    let client = server.connect(database).await?;
+    for at in 0..tables {
         for statement in statements {
-            server.execute(database, &statement.replace("NAME", &format!("t{at}"))).await?;
+            client.batch_execute(&statement.replace("NAME", &format!("t{at}"))).await?;
         }
+    }
+    Ok(())
+}
+
+async fn until_exists(file: &Path, exists: bool) -> Result<()> {
+    let started = Instant::now();
+    while file.exists() != exists {
+        ensure!(started.elapsed() < TIMEOUT, "the copy does not continue");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
 }
