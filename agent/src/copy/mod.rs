@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | old primary | `conversion.rs` | finds what another encoding or locale would reject |
 //! | both | `configuration.rs`, `schema.rs` | everything but rows |
-//! | old node | `snapshot.rs`, `reader.rs` | holds the snapshot of a wave, and reads from it |
+//! | old node | `publisher.rs`, `snapshot.rs`, `reader.rs` | holds the snapshot of a wave, and reads from it |
 //! | new primary | `source.rs` | the calls to the old nodes' agents |
 //! | | `table.rs` | moves the rows of a table; `resync/load.rs` uses it too |
 //! | | `wave.rs`, `wave_table.rs`, `large_objects.rs` | loads and indexes |
@@ -15,6 +15,7 @@ pub(crate) mod configuration;
 pub(crate) mod conversion;
 pub(crate) mod large_objects;
 pub(crate) mod meter;
+pub(crate) mod publisher;
 pub(crate) mod reader;
 pub mod schema;
 pub(crate) mod snapshot;

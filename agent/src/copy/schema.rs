@@ -8,10 +8,10 @@ use pgleap_common::statements::identity;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 
+use super::publisher;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::program;
 use crate::pg::sql::{self, Session, ident};
-use crate::resync::publisher;
 use crate::wait::Wait;
 use crate::{definitions, globals};
 

@@ -12,10 +12,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::SimpleQueryMessage;
 
+use super::publisher;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::wire::Wire;
-use crate::resync::publisher;
 use crate::wait::Wait;
 
 /// A snapshot outlasts the loss of its caller for this long.
@@ -59,8 +59,9 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
     let (session, watcher) =
         (publisher::connect(&node, &database, &request.tag).await?, sql::connect(&node, &database).await?);
     if sql::in_recovery(&session).await? != (request.min_lsn > 0) {
-        return Err(StepError::new(Code::ReplicationPositionLost, "its cluster has failed over").context(context())
-.with_hint("A logical copy cannot continue with another primary. Cancel the operation and start a new one."));
+        return Err(StepError::new(Code::ReplicationPositionLost, "its cluster has failed over")
+            .context(context())
+            .with_hint("Cancel the operation and start a new one."));
     }
     // The copy is useless without this slot. A standby has none.
     let slot = match request {
