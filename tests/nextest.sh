@@ -13,8 +13,11 @@ rm -f "$report"
 # Most tests wait for servers more than they compute. A fleet counts as two threads.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc)))}
 PGLEAP_SAVED_FLEETS=$(mktemp -d "${TMPDIR:-/var/tmp}/pgleap-saved-XXXXXX")
-export PGLEAP_SAVED_FLEETS
-trap 'rm -rf "$PGLEAP_SAVED_FLEETS"' EXIT
+PGLEAP_TEMPLATES=$(mktemp -d /var/tmp/pgleap-templates-XXXXXX)
+export PGLEAP_SAVED_FLEETS PGLEAP_TEMPLATES
+trap 'rm -rf "$PGLEAP_SAVED_FLEETS" "$PGLEAP_TEMPLATES"' EXIT
+# Root runs the servers as this user.
+[ "$EUID" != 0 ] || chown pgleap-test "$PGLEAP_TEMPLATES"
 
 status=0
 "${nextest:?run make setup}" nextest run --workspace --run-ignored all --profile "$profile" "$@" || status=$?

@@ -5,6 +5,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use pgleap_proto::node::Node;
@@ -64,22 +65,7 @@ impl Cluster {
             ..Default::default()
         };
         let cluster = Cluster { node, dir };
-        cluster.run(
-            "initdb",
-            &[
-                "-D",
-                &cluster.node.data_dir,
-                "-U",
-                "postgres",
-                "-A",
-                "trust",
-                "-E",
-                "UTF8",
-                "--locale",
-                "C.UTF-8",
-                "-N",
-            ],
-        );
+        cluster.initialize();
         let own = format!(
             "port = {port}\nlisten_addresses = 'localhost'\nunix_socket_directories = '{}'\nfsync = off\n{configuration}\n",
             cluster.node.socket_dir
@@ -90,6 +76,33 @@ impl Cluster {
         let log = dir_text(&data, "server.log");
         cluster.run("pg_ctl", &["-D", &cluster.node.data_dir, "-l", &log, "-w", "-s", "start"]);
         cluster
+    }
+
+    /// Copying a data directory takes a tenth of the time of `initdb`, so a run keeps templates in `PGLEAP_TEMPLATES`.
+    /// Each server of a test has another one, and so its own system identifier.
+    fn initialize(&self) {
+        static SERVERS: AtomicU32 = AtomicU32::new(0);
+        let data = Path::new(&self.node.data_dir);
+        let name =
+            format!("{}{}", SERVERS.fetch_add(1, Ordering::Relaxed), self.node.bin_dir.replace('/', "-"));
+        let template = std::env::var_os("PGLEAP_TEMPLATES").map(|directory| Path::new(&directory).join(name));
+        let copy = |from: &Path, to: &Path| {
+            succeeded("cp", as_ordinary_user("cp").arg("-a").args([from, to]).output().unwrap())
+        };
+        if let Some(template) = template.as_ref().filter(|template| template.exists()) {
+            copy(template, data);
+            return;
+        }
+        let options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale", "C.UTF-8", "-N"];
+        self.run("initdb", &[&["-D", &self.node.data_dir], &options[..]].concat());
+        if let Some(template) = template {
+            let partial = PathBuf::from(format!("{}.{}", template.display(), std::process::id()));
+            copy(data, &partial);
+            // Another test may have been faster.
+            if let Err(error) = std::fs::rename(partial, &template) {
+                assert!(template.exists(), "{error}");
+            }
+        }
     }
 
     /// Creates and starts a physical standby of this server, which streams from its socket.
