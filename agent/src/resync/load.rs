@@ -32,7 +32,27 @@ const MAX_RANGE_BYTES: u64 = 256 << 20;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// By the subscriber's data directory.
-static LOADS: Mutex<BTreeMap<String, Weak<Load>>> = Mutex::new(BTreeMap::new());
+static LOADS: Mutex<BTreeMap<String, Latest>> = Mutex::new(BTreeMap::new());
+
+#[derive(Default)]
+struct Latest {
+    load: Weak<Load>,
+    /// Of the last load that has ended, with its table.
+    error: Option<(String, StepError)>,
+}
+
+impl Latest {
+    /// Loads are repeated automatically, so this includes why the previous one failed.
+    fn describe(&self, task: &Task, activity: Option<String>) -> String {
+        let activity = activity.unwrap_or_else(|| "taking a snapshot".to_owned());
+        match &self.error {
+            Some((table, error)) if *table == task.table => {
+                format!("{activity}; the previous attempt failed: {}", error.message)
+            }
+            _ => activity,
+        }
+    }
+}
 
 struct Load {
     node: Node,
@@ -50,14 +70,12 @@ impl Resync<'_> {
     pub(super) fn load(&self, task: &Task) -> Result<String> {
         let node = required(&self.params.node, "node")?;
         let mut loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
-        loads.retain(|_, load| load.strong_count() > 0);
-        match loads.get(&node.data_dir).and_then(Weak::upgrade) {
+        let latest = loads.entry(node.data_dir.clone()).or_default();
+        match latest.load.upgrade() {
             Some(load) if load.task.token != task.token => {
                 return Ok(format!("waiting for {}", load.task.table));
             }
-            Some(load) => {
-                return Ok(load.meter.details().pop().unwrap_or_else(|| "taking a snapshot".to_owned()));
-            }
+            Some(load) => return Ok(latest.describe(task, load.meter.details().pop())),
             None => {}
         }
         let load = Arc::new(Load {
@@ -73,13 +91,17 @@ impl Resync<'_> {
             tls: self.compare.tls.clone(),
             meter: Meter::new(Amount::default(), 0),
         });
-        loads.insert(node.data_dir.clone(), Arc::downgrade(&load));
+        latest.load = Arc::downgrade(&load);
         tokio::spawn(async move {
-            if let Err(error) = Box::pin(load.run()).await {
+            let error = Box::pin(load.run()).await.err();
+            if let Some(error) = &error {
                 tracing::warn!(table = load.task.table, reason = %error, "could not load a table");
             }
+            let error = error.map(|error| (load.task.table.clone(), error));
+            let mut loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
+            loads.entry(load.node.data_dir.clone()).or_default().error = error;
         });
-        Ok("taking a snapshot".to_owned())
+        Ok(latest.describe(task, None))
     }
 }
 
