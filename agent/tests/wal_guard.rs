@@ -26,7 +26,7 @@ use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{FencingToken, StepRequest, Verb, finished::Outcome, step_event};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
-use pgleap_proto::step::{Action, CreatePhysicalSlot, CreateSlots, DatabaseSlot};
+use pgleap_proto::step::{Action, CreateMarker, CreatePhysicalSlot, CreateSlots, DatabaseSlot, DdlPolicy};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, Room, WalGuard};
 use postgres::{Cluster, binaries};
@@ -387,4 +387,54 @@ async fn trailing_slot_exists_while_its_slot_is_read_and_the_disk_has_room() {
     assert_eq!(slots(&server), "");
     reader.wait().unwrap();
     eventually("nothing is guarded any more", async || agent.kept(&server.node).await.is_none()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slot_of_a_resynchronization_is_dropped_alone() {
+    if !may_mount() {
+        return;
+    }
+    let server = server();
+    let disk = SmallDisk::under(&server);
+    let agent = Agent::start().await;
+    let marker = Kind::CreateMarker(CreateMarker {
+        node: Some(server.node.clone()),
+        tag: "pgleap_aaaaaa".into(),
+        reverse_tag: "pgleap_aaaaaa_r".into(),
+        databases: vec!["postgres".into()],
+        ddl: DdlPolicy::Carry.into(),
+        logins: vec!["postgres".into()],
+        ..CreateMarker::default()
+    });
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &marker).await, None);
+    let request = r#"{"name": ["public", "t"], "step": "stale", "slots": "pg_1_sync_%_3"}"#;
+    server.sql("postgres", &format!("SELECT pgleap_aaaaaa.send_definition('{request}')"));
+    server.sql("postgres", "SELECT pg_create_logical_replication_slot('pg_1_sync_2_3', 'pgoutput')");
+    for _ in 0..12 {
+        assert!(write(&server).status.success());
+    }
+    // Of a user's subscription.
+    server.sql("postgres", "SELECT pg_create_logical_replication_slot('pg_9_sync_2_3', 'pgoutput')");
+    let create = Kind::CreateSlots(CreateSlots {
+        node: Some(server.node.clone()),
+        slots: vec![DatabaseSlot { database: "postgres".into(), slot: "pgleap_aaaaaa_5".into(), lsn: 0 }],
+        timeout_ms: 60_000,
+        ..CreateSlots::default()
+    });
+    assert_eq!(agent.step(OPERATION, Verb::Do, 2, &create).await, None);
+    server.sql("postgres", "CHECKPOINT");
+    let counted = async || {
+        let kept = agent.kept(&server.node).await.unwrap_or_default();
+        let names = kept.slots.iter().map(|slot| &slot.slot);
+        names.eq(["pg_1_sync_2_3", "pgleap_aaaaaa_5"]) && kept.bytes >= 96 << 20
+    };
+    eventually("the guard counts the slot", counted).await;
+
+    // This leaves less than release_free.
+    let filler = vec![0_u8; usize::try_from(disk.free() - (MB << 20) / 4).unwrap()];
+    std::fs::write(disk.0.path().join("filler"), filler).unwrap();
+    let others = "pg_9_sync_2_3 pgleap_aaaaaa_5";
+    eventually("the slot is dropped", async || slots(&server) == others).await;
+    assert_eq!(agent.observed(&server, &disk).await.released, None);
+    assert_eq!(slots(&server), others);
 }

@@ -69,7 +69,7 @@ pub async fn take(node: Node, database: String, request: &TakeSnapshotRequest) -
         TakeSnapshotRequest { slot, tag, .. } if slot.is_empty() => Some(tag.clone()),
         TakeSnapshotRequest { slot, .. } => Some(slot.clone()),
     };
-    if request.slot.is_empty() && is_dropped(&watcher, slot.as_deref()).await {
+    if request.min_lsn == 0 && !has_slot(&watcher, Some(&request.tag)).await.with_context(context)? {
         return Err(StepError::new(Code::ReplicationPositionLost, "its replication slot was dropped")
             .context(context())
             .with_hint("Cancel the operation and start a new one."));
@@ -190,9 +190,10 @@ async fn set_functions(session: &Session, tag: &str, are_wanted: bool) -> Result
     last_value(session, &format!("{settings};\n{}", include_str!("read_as.sql"))).await.map(drop)
 }
 
-/// Whether the database has no slot with this prefix. Other statements report a lost session.
-async fn is_dropped(session: &Session, slot: Option<&str>) -> bool {
-    slot.is_some() && session.fetch(HAS_SLOT, &[&slot]).await.is_ok_and(|rows| rows.is_empty())
+/// Whether the database has a slot with this prefix, or needs none.
+async fn has_slot(session: &Session, prefix: Option<&str>) -> Result<bool> {
+    let context = || "could not list the replication slots";
+    Ok(prefix.is_none() || !session.fetch(HAS_SLOT, &[&prefix]).await.with_context(context)?.is_empty())
 }
 
 async fn watch(snapshot: Weak<Snapshot>, session: Session, slot: Option<String>) {
@@ -200,7 +201,7 @@ async fn watch(snapshot: Weak<Snapshot>, session: Session, slot: Option<String>)
         tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         let Some(snapshot) = snapshot.upgrade() else { return };
         if session.fetch(YIELD, &[]).await.is_err()
-            || is_dropped(&session, slot.as_deref()).await
+            || has_slot(&session, slot.as_deref()).await != Ok(true)
             || snapshot.renewed.lock().await.elapsed() > LEASE_TIME
         {
             // Under the lock, because the next snapshot creates the functions again.

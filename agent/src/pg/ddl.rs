@@ -30,6 +30,25 @@ pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
     })
 }
 
+/// Whether the schema is a superuser's and has pgleap's functions for a resynchronization. Only then may they be called.
+pub async fn is_trusted(session: &Session, schema: &str) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner JOIN pg_proc p ON p.pronamespace = n.oid \
+        WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
+    let row = session.query_one(sql, &[&schema]).await;
+    Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
+}
+
+/// The slots that resynchronizations of the operation have in the session's database.
+pub async fn sync_slots(session: &Session, schema: &str) -> Result<Vec<String>> {
+    if !is_trusted(session, schema).await? {
+        return Ok(Vec::new());
+    }
+    let rows =
+        session.query(&format!("SELECT slot_name::text FROM {}.sync_slots()", ident(schema)), &[]).await;
+    let rows = rows.with_context(|| "could not list the slots of resynchronizations")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
 /// See [`ddl::maintain`].
 pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Result<Option<String>> {
     if installed(session, schema).await? != Installed::Current {

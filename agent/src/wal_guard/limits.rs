@@ -60,6 +60,16 @@ impl SlotState {
     fn is_trailing(&self) -> bool {
         !self.database.is_empty() && trailed_slot(&self.name).is_some()
     }
+
+    /// Whether it belongs to a resynchronization.
+    fn is_sync(&self) -> bool {
+        !self.database.is_empty() && self.name.starts_with("pg_")
+    }
+
+    /// Whether the disk is nearly full, and dropping the slot would help. `segment`: size of a WAL file.
+    fn fills_disk(&self, guard: &WalGuard, space: Space, segment: u64) -> bool {
+        level(guard, space) == Level::Release && self.gain >= (space.free / MIN_GAIN_DIVISOR).max(segment)
+    }
 }
 
 /// The last limit that this much free space passes.
@@ -78,9 +88,19 @@ pub fn level(guard: &WalGuard, space: Space) -> Level {
     limits.into_iter().find(|(_, room)| passes(room)).map_or(Level::Fine, |(level, _)| level)
 }
 
-/// The trailing slots to drop. The operation continues without them, so they are dropped one limit earlier.
-pub fn trailing_to_drop<'s>(guard: &WalGuard, space: Space, slots: &'s [SlotState]) -> Vec<&'s SlotState> {
-    slots.iter().filter(|slot| slot.is_trailing() && level(guard, space) >= Level::Hold).collect()
+/// The slots to drop without which the operation continues. Trailing slots are cheap to recreate, so they are dropped one
+/// limit earlier.
+pub fn to_drop_first<'s>(
+    guard: &WalGuard,
+    space: Space,
+    slots: &'s [SlotState],
+    segment: u64,
+) -> Vec<&'s SlotState> {
+    let is_dropped = |slot: &&SlotState| {
+        slot.is_trailing() && level(guard, space) >= Level::Hold
+            || slot.is_sync() && slot.fills_disk(guard, space, segment)
+    };
+    slots.iter().filter(is_dropped).collect()
 }
 
 /// Whether trailing slots could use a quarter of the free space without being dropped again.
@@ -100,10 +120,9 @@ pub fn to_release<'s>(
     if switching {
         return Vec::new();
     }
-    let min_gain = (space.free / MIN_GAIN_DIVISOR).max(segment);
-    let passed = level(guard, space) == Level::Release;
     let is_dropped = |slot: &SlotState| {
-        recorded.contains(&slot.name) || passed && !slot.is_trailing() && slot.gain >= min_gain
+        recorded.contains(&slot.name)
+            || !slot.is_trailing() && !slot.is_sync() && slot.fills_disk(guard, space, segment)
     };
     // The subscriber needs the logical slots of all databases together.
     let logical = slots.iter().any(|slot| !slot.database.is_empty() && is_dropped(slot));
@@ -205,6 +224,7 @@ mod tests {
             slot("seed", "", 0),
             slot("gone", "", 40 * GB),
         ];
+        let syncing = [slot("app", "app", 0), slot("pg_1_sync_2_3", "app", 40 * GB)];
         let recorded = ["seed".to_owned()];
         let released = |free, switching, slots: &[SlotState], recorded: &[String]| {
             let space = Space { free, size: 100 * GB };
@@ -218,6 +238,7 @@ mod tests {
             ("begun before a crash", 50 * GB, false, &slots, &recorded, "seed"),
             ("something else fills the disk", GB, false, &[slot("app", "app", GB / 8)], &[], ""),
             ("and has nearly filled it", GB / 4, false, &[slot("app", "app", GB / 8)], &[], "app"),
+            ("a resynchronization ends no operation", 0, false, &syncing, &[], ""),
             ("nothing would be removed", 0, false, &[slot("app", "app", SEGMENT - 1)], &[], ""),
         ];
         for (case, free, switching, slots, recorded, wanted) in table {
@@ -261,7 +282,7 @@ mod tests {
         {
             let space = Space { free: free * GB, size: 100 * GB };
             assert_eq!(
-                trailing_to_drop(&guard(), space, &slots),
+                to_drop_first(&guard(), space, &slots, SEGMENT),
                 Vec::from_iter(dropped.then_some(&slots[1])),
                 "{free}"
             );

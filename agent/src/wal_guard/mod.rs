@@ -7,9 +7,10 @@
 //!
 //! A step that is about to create a slot first writes its name and the limits of the guard into a record. The
 //! undo of the step removes the name again. From the record alone the agent decides when to drop the slots,
-//! so it also does that while no coordinator runs. It drops only slots that the record names, and none that a
-//! switchover needs. The subscriber is guarded too: a local write keeps its idle slots from advancing, while
-//! replication continues to write WAL. Trailing slots are dropped first, which does not end the operation.
+//! so it also does that while no coordinator runs. It drops only slots that the record names and those of their
+//! resynchronizations, and none that a switchover needs. The subscriber is guarded too: a local write keeps its idle
+//! slots from advancing, while replication continues to write WAL. Trailing slots and those of resynchronizations are
+//! dropped first, which does not end the operation.
 
 mod limits;
 mod monitor;

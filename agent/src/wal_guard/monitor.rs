@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{Level, RateEstimator, SlotState, level, to_release, trailing_to_drop};
+use super::limits::{Level, RateEstimator, SlotState, level, to_drop_first, to_release};
 use super::reading::{Reading, Role, read, role, wal_directory};
 use super::trailing_slots;
 use super::{GuardedSlots, change};
@@ -110,7 +110,10 @@ impl WalGuards {
                     match observation {
                         Ok((space, Ok(reading))) => {
                             let rows = local_writes(&key.0, &key.1);
-                            release(state_dir, key, &record, space, &reading, &rows).await.err()
+                            release(state_dir, key, &record, space, &reading, &rows)
+                                .await
+                                .err()
+                                .or(reading.failure)
                         }
                         Ok((_, Err(why))) | Err(why) => Some(crate::error::StepError::unspecified(why)),
                     }
@@ -211,9 +214,9 @@ async fn release(
     let started = record.released.as_ref().map_or(&[][..], |released| &released.slots);
     let switching = reading.role == Role::Switching;
     let to_drop = to_release(&record.guard, (space, switching), &reading.slots, reading.segment, started);
-    let trailing = trailing_to_drop(&record.guard, space, &reading.slots);
-    if !switching && !trailing.is_empty() {
-        let dropped = drop_trailing(key, record, space, &trailing).await;
+    let first = to_drop_first(&record.guard, space, &reading.slots, reading.segment);
+    if !switching && !first.is_empty() {
+        let dropped = drop_first(key, record, space, &first).await;
         // The next round shows whether that was enough. A failure must not delay the release.
         if dropped.is_ok() || to_drop.is_empty() {
             return dropped;
@@ -259,7 +262,7 @@ async fn release(
     Ok(())
 }
 
-async fn drop_trailing(
+async fn drop_first(
     (operation, node): &Key,
     record: &GuardedSlots,
     space: Space,
@@ -269,7 +272,14 @@ async fn drop_trailing(
     for slot in slots {
         drop_own(&session, slot).await?;
     }
-    tracing::warn!(operation, node, free = space.free, "dropped the trailing slots to save disk space");
+    let slots = Vec::from_iter(slots.iter().map(|slot| &slot.name));
+    tracing::warn!(
+        operation,
+        node,
+        ?slots,
+        free = space.free,
+        "dropped replication slots to save disk space; the operation continues"
+    );
     if level(&record.guard, space) == Level::Release {
         drop(session.batch_execute("CHECKPOINT").await);
     }

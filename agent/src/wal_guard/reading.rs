@@ -1,14 +1,21 @@
 //! Reads from a server what the operation's slots retain there. This module only reads.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use pgleap_proto::node::Node;
+use tokio_postgres::Row;
 
 use super::OwnSlot;
 use super::limits::SlotState;
-use crate::error::{Result, WithContext};
+use crate::error::{Result, StepError, WithContext};
 use crate::fence::pause_window;
+use crate::pg::ddl;
 use crate::pg::sql::{self, Session};
+
+/// Shorter than the limit for a whole reading.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The server needs the WAL after the oldest of these positions whether the operation has slots or not: the
 /// last checkpoint, other slots, and `wal_keep_size` before the end. The copies for streams and
@@ -22,7 +29,9 @@ const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_las
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";
 /// A standby's copies of a primary's slots are left out: only the primary can drop them.
 const SLOTS: &str = "SELECT slot_name::text AS name, coalesce(database::text, '') AS database, restart_lsn::text AS restart, \
-    coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age FROM pg_replication_slots s \
+    coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age, \
+    CASE WHEN database IN (SELECT database FROM pg_replication_slots WHERE slot_name ~ '^pg_[0-9]+_sync_' AND NOT temporary) \
+      THEN substring(slot_name::text FROM '^pgleap_[0-9a-f]{6}') END AS schema_if_syncing FROM pg_replication_slots s \
     WHERE slot_name::text = ANY ($1) AND NOT temporary \
       AND NOT (pg_is_in_recovery() AND coalesce((to_jsonb(s) ->> 'synced')::boolean, false)) ORDER BY 1";
 
@@ -51,7 +60,7 @@ pub async fn role(session: &Session, node: &Node) -> Result<Role> {
 }
 
 /// The state of a server.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Reading {
     /// The position that the server writes, or has received.
     pub lsn: u64,
@@ -65,6 +74,8 @@ pub struct Reading {
     pub vacuum_held: u32,
     /// What the slots are used for.
     pub role: Role,
+    /// Why the slots of resynchronizations may be missing.
+    pub failure: Option<StepError>,
 }
 
 /// The directory of a node's WAL. It may be a link to another file system.
@@ -72,12 +83,39 @@ pub fn wal_directory(node: &Node) -> PathBuf {
     Path::new(&node.data_dir).join("pg_wal")
 }
 
-/// Queries the server about these slots.
+/// The slots of the operation's resynchronizations. The subscriber names them, so they are in no record. `rows` are those of
+/// `SLOTS`.
+async fn sync_slots(node: &Node, rows: &[Row]) -> Result<Vec<OwnSlot>> {
+    let syncing: BTreeMap<&str, &str> = rows
+        .iter()
+        .filter_map(|row| Some((row.get("database"), row.get::<_, Option<&str>>("schema_if_syncing")?)))
+        .collect();
+    let mut slots = Vec::new();
+    for (database, schema) in syncing {
+        let names = ddl::sync_slots(&sql::connect(node, database).await?, schema).await?;
+        slots.extend(names.into_iter().map(|name| OwnSlot { name, database: database.to_owned() }));
+    }
+    Ok(slots)
+}
+
+/// Queries the server about these slots, and those of their resynchronizations.
 pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Reading> {
     let context = || format!("could not read the replication slots of node {}", node.name);
-    let names: Vec<&str> = own.iter().map(|slot| slot.name.as_str()).collect();
+    let mut names: Vec<&str> = own.iter().map(|slot| slot.name.as_str()).collect();
+    let mut rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
+    // The other slots are guarded even if this fails.
+    let (syncing, failure) = match tokio::time::timeout(LOOKUP_TIMEOUT, sync_slots(node, &rows)).await {
+        Ok(Ok(slots)) => (slots, None),
+        Ok(Err(error)) => (Vec::new(), Some(error)),
+        Err(_) => {
+            (Vec::new(), Some(StepError::unspecified("timed out listing the slots of resynchronizations")))
+        }
+    };
+    if !syncing.is_empty() {
+        names.extend(syncing.iter().map(|slot| slot.name.as_str()));
+        rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
+    }
     let server = session.fetch_one(&session.dialect(SERVER), &[&names]).await.with_context(context)?;
-    let rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
     let role = role(session, node).await?;
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;
@@ -85,7 +123,7 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
     let (mut slots, mut vacuum_held) = (Vec::new(), 0);
     for row in &rows {
         let (name, database): (String, String) = (row.get("name"), row.get("database"));
-        let is_own = own.iter().any(|slot| slot.name == name && slot.database == database);
+        let is_own = own.iter().chain(&syncing).any(|slot| slot.name == name && slot.database == database);
         let restart = sql::lsn(row, "restart")?;
         // A slot without a position retains nothing: it is new, or the server has invalidated it.
         if is_own && restart.is_valid() {
@@ -101,5 +139,6 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         oldest_transaction: number("oldest"),
         vacuum_held,
         role,
+        failure,
     })
 }

@@ -13,6 +13,7 @@ use crate::ddl::{arrived, check_same, commit, identities, run_locally, transacti
 use crate::pair::{OPERATION, Pair, TAG, other};
 use crate::replay::run_strictly;
 use crate::scenario;
+use crate::support::eventually;
 
 /// Workers that start while the new cluster is fenced need the owner that the step `subscribe` gives a
 /// subscription.
@@ -45,6 +46,18 @@ async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl Asyn
 /// As `pgleap resync`.
 pub async fn resync(pair: &Pair, subscriber: Side, tables: &[&str]) -> Result<ValidatedOutput> {
     with(pair, subscriber, tables, async |resync| resync.run().await).await
+}
+
+/// As `pgleap resync`, interrupted when its progress has this text.
+pub async fn resync_until(pair: &Pair, subscriber: Side, table: &str, text: &str) {
+    with(pair, subscriber, &[table], async |resync| {
+        let is_shown = async || format!("{:?}", resync.compare.report.watch().0).contains(text);
+        tokio::select! {
+            outcome = resync.run() => panic!("{outcome:?}"),
+            () = eventually(text, is_shown) => {}
+        }
+    })
+    .await;
 }
 
 /// As the monitor.

@@ -1,13 +1,13 @@
 //! A resynchronization loads large tables with the code of the logical copy. Here every table counts as large.
 
 use pgleap_agent::copy::MaxRate;
-use pgleap_agent::pg::{sql, subscriptions};
+use pgleap_agent::pg::{slots, sql, subscriptions};
 use pgleap_agent::state::records;
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{arrived, check_same, run_locally};
 use crate::pair::{OPERATION, Pair, TAG, other};
-use crate::resync::{self, check_clean, resync};
+use crate::resync::{self, check_clean, resync, resync_until};
 use crate::scenario;
 use crate::support::eventually;
 
@@ -57,6 +57,11 @@ async fn complete(pair: &Pair, subscriber: Side, table: &str) {
     check_same(pair, other(subscriber), table);
     check_clean(pair, other(subscriber));
     assert_eq!(origins(pair, subscriber), "");
+}
+
+fn set_facts(pair: &Pair, facts: &str) {
+    let sql = format!("UPDATE {TAG}.ddl SET facts = facts || '{facts}' WHERE facts ->> 'load' = 'started'");
+    run_locally(pair, Side::New, &sql);
 }
 
 /// Other than those of subscriptions.
@@ -204,5 +209,54 @@ fn load_runs_no_code_of_users_and_names_a_rejected_row() {
         assert!(error.evidence.concat().contains("invalid input value for enum"), "{error:?}");
         run_locally(&pair, Side::New, "ALTER TYPE s.mood RENAME VALUE 'fine' TO 'ok'");
         complete(&pair, Side::New, "s.m").await;
+    });
+}
+
+#[test]
+fn load_that_cannot_complete_shows_why() {
+    scenario("resync_load::load_that_cannot_complete_shows_why", async || {
+        let pair = pair().await;
+        let rename = |from: &str, to: &str| {
+            let sql = format!("SET pgleap.local = internal; ALTER FUNCTION {TAG}.{from} RENAME TO {to}");
+            run_locally(&pair, Side::New, &sql);
+        };
+        rename("begin_load", "missing");
+        resync_until(&pair, Side::New, "s.m", "begin_load(unknown, unknown) does not exist").await;
+        rename("missing", "begin_load");
+
+        // The subscriber drops the table before the worker reaches its row. Two earlier loads have failed.
+        hold_load(&pair, Side::New, "s.m").await;
+        set_facts(&pair, r#"{"failed_loads": 2}"#);
+        pair.old.sql("app", "CREATE TABLE brief (id int PRIMARY KEY); INSERT INTO brief VALUES (1)");
+        pair.old.sql("app", "DROP TABLE brief");
+        pair.new.until("app", &format!("SELECT count(*) = 1 FROM {TAG}.ddl WHERE tag = 'DROP TABLE'"));
+        throttle(&pair, Side::New, 0);
+        let error = resync(&pair, Side::New, &["s.m"]).await.unwrap_err();
+        assert!(error.evidence.concat().contains("changes made during its load"), "{error:?}");
+        complete(&pair, Side::New, "s.m").await;
+    });
+}
+
+#[test]
+fn load_leaves_no_slot_after_the_end_of_the_operation() {
+    scenario("resync_load::load_leaves_no_slot_after_the_end_of_the_operation", async || {
+        let pair = pair().await;
+        let sync_slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '_sync_'";
+        // The creation of the slot waits for this transaction.
+        let session = sql::connect(&pair.old.node, "app").await.unwrap();
+        session.batch_execute("BEGIN; SELECT txid_current()").await.unwrap();
+        resync_until(&pair, Side::New, "s.m", "taking a snapshot").await;
+        pair.old.until("app", &format!("SELECT ({sync_slots} AND active) = 1"));
+        pair.old.sql("app", &format!("SELECT {TAG}.end_resyncs()"));
+        assert_eq!(pair.old.sql("app", sync_slots).trim(), "0");
+        session.batch_execute("COMMIT").await.unwrap();
+
+        // Another load is due when the operation's slot is dropped.
+        hold_load(&pair, Side::New, "s.m").await;
+        slots::drop(&session, &format!("{TAG}_0")).await.unwrap();
+        set_facts(&pair, r#"{"load": "due"}"#);
+        pair.old.sql("app", &format!("SELECT {TAG}.end_resyncs()"));
+        resync_until(&pair, Side::New, "s.m", "the subscription is not connected").await;
+        assert_eq!(pair.old.sql("app", sync_slots).trim(), "0");
     });
 }

@@ -247,8 +247,10 @@ BEGIN
       WHERE t.step = 'copying' AND r.srsubstate IN ('d', 'f') AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subid = r.srsubid AND relid = t.relation) LOOP
     IF task.srsubstate = 'f' THEN
       -- Catching up fails for good at changes of any table or column that the apply worker has dropped meanwhile.
+      PERFORM {schema}.make_stale(task.relation) WHERE task.facts ->> 'load' IS NULL;
       -- After a load, the worker may not have started yet.
-      PERFORM {schema}.make_stale(task.relation) WHERE task.facts ->> 'load' IS NULL OR {schema}.copy_failures() <> (task.facts -> 'failures')::bigint;
+      PERFORM {schema}.abort_load(task.facts ->> 'token', 'could not apply the changes made during its load; see the server log of the subscriber', 'done')
+      WHERE {schema}.copy_failures() <> (task.facts -> 'failures')::bigint;
     ELSIF {schema}.copy_failures() >= (task.facts -> 'failures')::bigint + 3 THEN
       PERFORM {schema}.make_stale(task.relation), {schema}.fail_task(task.id, 'the copy of its rows keeps failing; see the server log of the subscriber');
     END IF;

@@ -99,20 +99,20 @@ CREATE FUNCTION {schema}.end_load(token text, at text) RETURNS void LANGUAGE plp
 DECLARE of_table oid := (SELECT relation FROM {schema}.load_task(token, 'started'));
 BEGIN
   UPDATE pg_subscription_rel SET srsubstate = 'f', srsublsn = NULL WHERE srsubid = {schema}.subscription() AND srrelid = of_table;
-  UPDATE {schema}.ddl d SET facts = d.facts || jsonb_build_object('load', 'done', 'failures', {schema}.copy_failures(), 'failed_loads', 0)
+  UPDATE {schema}.ddl d SET facts = d.facts || jsonb_build_object('load', 'done', 'failures', {schema}.copy_failures())
   FROM {schema}.load_task(token, 'started') AS t WHERE d.id = t.id AND d.facts ->> 'token' = token;
   IF NOT FOUND THEN RAISE object_not_in_prerequisite_state USING MESSAGE = 'it was altered after its load began'; END IF;
   PERFORM pg_replication_origin_advance({schema}.sync_origin(of_table), at::pg_lsn);
 END $$;
 
--- Starts the table again. `reason` is NULL after an interruption. DDL that was still to be replayed may explain another error,
+-- Starts the table again, if its load is in this state. `reason` is NULL after an interruption. DDL may explain another error,
 -- but not three times.
-CREATE FUNCTION {schema}.abort_load(token text, reason text) RETURNS void LANGUAGE plpgsql {settings} AS $$
+CREATE FUNCTION {schema}.abort_load(token text, reason text, state text DEFAULT 'started') RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE
   task record;
   failed int;
 BEGIN
-  SELECT * INTO task FROM {schema}.load_task(token, 'started');
+  SELECT * INTO task FROM {schema}.load_task(token, state);
   IF NOT FOUND THEN RETURN; END IF;
   failed := coalesce((task.facts -> 'failed_loads')::int, 0) + (reason IS NOT NULL)::int;
   PERFORM {schema}.make_stale(task.relation, jsonb_build_object('failed_loads', failed % 3));

@@ -113,9 +113,21 @@ BEGIN
   END LOOP;
 END $$;
 
+-- The table synchronization slots of the operation's subscribers. Users' subscriptions have similar ones.
+CREATE FUNCTION {schema}.sync_slots() RETURNS TABLE (slot_name name, active_pid int) LANGUAGE sql {settings} AS $$
+  SELECT slot_name, active_pid FROM pg_replication_slots WHERE database = current_database() AND slot_name ~ '^pg_\d+_sync_\d+_\d+$'
+    AND slot_name LIKE ANY (SELECT facts #>> '{request,slots}' FROM {schema}.ddl WHERE tag = 'DEFINITION' AND outcome IS NULL)
+$$;
+
 -- Removes what unfinished resynchronizations have left outside this schema, before it is dropped.
 CREATE FUNCTION {schema}.end_resyncs() RETURNS void LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' AS $$
 BEGIN
   PERFORM {schema}.disallow_copies();
-  PERFORM {schema}.drop_sync_slots(slots) FROM (SELECT DISTINCT facts #>> '{request,slots}' FROM {schema}.ddl WHERE tag = 'DEFINITION' AND outcome IS NULL) AS asked(slots);
+  -- A slot that is being created waits for running transactions, even if its client is gone.
+  FOR tick IN 1..100 LOOP
+    PERFORM pg_terminate_backend(active_pid) FROM {schema}.sync_slots() WHERE active_pid IS NOT NULL;
+    EXIT WHEN NOT FOUND;
+    PERFORM pg_sleep(0.1);
+  END LOOP;
+  PERFORM pg_drop_replication_slot(slot_name) FROM {schema}.sync_slots();
 END $$;
