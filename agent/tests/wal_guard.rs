@@ -430,6 +430,20 @@ async fn slot_of_a_resynchronization_is_dropped_alone() {
     };
     eventually("the guard counts the slot", counted).await;
 
+    let rename = |from: &str, to: &str| {
+        let sql = format!("SET pgleap.local = internal; ALTER FUNCTION pgleap_aaaaaa.{from} RENAME TO {to}");
+        server.sql("postgres", &sql)
+    };
+    rename("sync_slots", "missing");
+    eventually("the retained WAL is unknown", async || {
+        agent
+            .kept(&server.node)
+            .await
+            .is_some_and(|kept| kept.unknown.contains("slots of resynchronizations"))
+    })
+    .await;
+    rename("missing", "sync_slots");
+
     // This leaves less than release_free.
     let filler = vec![0_u8; usize::try_from(disk.free() - (MB << 20) / 4).unwrap()];
     std::fs::write(disk.0.path().join("filler"), filler).unwrap();

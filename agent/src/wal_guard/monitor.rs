@@ -185,6 +185,7 @@ fn describe(
             };
             kept.slots = reading.slots.iter().map(one).collect();
             kept.bytes = max_retained(&reading.slots);
+            kept.unknown = reading.failure.as_ref().map(ToString::to_string).unwrap_or_default();
             kept.closed = reading.role != Role::Open;
             kept.subscriber = reading.role == Role::Subscriber;
             kept.oldest_transaction_seconds = reading.oldest_transaction;
