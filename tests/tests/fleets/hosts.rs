@@ -24,7 +24,12 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
     }
     let mut hosts = Hosts::boot(&["h1", "h2", "h3"]).await?;
     let inventory = Inventory::write(&hosts, &["h1", "h2", "h3"], |_| AgentVars::default())?;
-    installed(&hosts, &inventory).await?;
+    inventory.play(&hosts, "install", 1, &[]).await?;
+    for machine in &hosts.machines {
+        machine.ssh("systemctl is-active pgleap-agent pgleap-coordinator pgleap-postgres.socket")?;
+        let key = machine.ssh("find / -xdev -name ca.key")?;
+        ensure!(key.is_empty(), "the CA's key is on {}: {key}", machine.name);
+    }
     println!("installed");
 
     let fleet = Operator::of(&hosts, &inventory);
@@ -79,7 +84,14 @@ async fn upgrade(hosts: &Hosts, inventory: &Inventory, revision: u32) -> Result<
 }
 
 /// Runs the playbook in check mode, installs the newest release, upgrades that, and runs the playbook again.
-async fn installed(hosts: &Hosts, inventory: &Inventory) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn packages_upgrade_the_newest_release() -> Result<()> {
+    if let Some(why) = impossible()? {
+        skip(&format!("cannot create containers: {why}"));
+        return Ok(());
+    }
+    let hosts = &Hosts::boot(&["h1", "h2", "h3"]).await?;
+    let inventory = &Inventory::write(hosts, &["h1", "h2", "h3"], |_| AgentVars::default())?;
     inventory.play(hosts, "install", 1, &["--check"]).await?;
     for machine in &hosts.machines {
         machine
@@ -102,8 +114,6 @@ async fn installed(hosts: &Hosts, inventory: &Inventory) -> Result<()> {
     }
     for machine in &hosts.machines {
         machine.ssh("systemctl is-active pgleap-agent pgleap-coordinator pgleap-postgres.socket")?;
-        let key = machine.ssh("find / -xdev -name ca.key")?;
-        ensure!(key.is_empty(), "the CA's key is on {}: {key}", machine.name);
     }
     Ok(())
 }
