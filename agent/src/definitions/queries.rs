@@ -75,6 +75,7 @@ LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY 
 LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity was (.), is (.)') AS noted FROM pg_description
   WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description ^@ 'pgleap: replica identity was ') t ON t.objoid = c.reltype",
     },
+    // The newest minor releases set the option pg_attver themselves, to another value on each cluster.
     Query {
         what: "columns",
         aspects: &[
@@ -90,7 +91,7 @@ LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity w
   CASE WHEN a.attgenerated = '' THEN 'DEFAULT ' || pg_get_expr(f.adbin, f.adrelid) END,
   CASE WHEN a.attstorage <> t.typstorage THEN 'STORAGE '
     || CASE a.attstorage WHEN 'p' THEN 'PLAIN' WHEN 'e' THEN 'EXTERNAL' WHEN 'm' THEN 'MAIN' ELSE 'EXTENDED' END END,
-  'WITH (' || array_to_string(a.attoptions, ', ') || ')', 'COMMENT ' || quote_literal(d.description)
+  (SELECT 'WITH (' || string_agg(o, ', ') || ')' FROM unnest(a.attoptions) o WHERE o !~ '^pg_attver='), 'COMMENT ' || quote_literal(d.description)
 FROM r JOIN pg_attribute a ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped JOIN pg_type t ON t.oid = a.atttypid
 LEFT JOIN pg_attrdef f ON f.adrelid = a.attrelid AND f.adnum = a.attnum
 LEFT JOIN pg_description d ON d.classoid = 'pg_class'::regclass AND d.objoid = a.attrelid AND d.objsubid = a.attnum
