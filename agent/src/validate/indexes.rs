@@ -144,11 +144,12 @@ async fn check_index(
         Some(_) => String::new(),
         None => format!("CREATE SCHEMA {SCHEMA}; CREATE EXTENSION amcheck WITH SCHEMA {SCHEMA}; "),
     };
+    // With the exact argument types, no function that a user has added to the schema is a better match.
     let schema = ident(installed.unwrap_or(SCHEMA));
     let checked = session
         .batch_execute(&format!(
             "BEGIN; SET LOCAL lock_timeout = '30s'; SET LOCAL statement_timeout = 0; {create}\
-             SELECT {schema}.bt_index_check(c.oid, true) FROM pg_catalog.pg_class c WHERE c.oid = {oid}"
+             SELECT {schema}.bt_index_check(c.oid::pg_catalog.regclass, true) FROM pg_catalog.pg_class c WHERE c.oid = {oid}"
         ))
         .await;
     session.forget_prepared();

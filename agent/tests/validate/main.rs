@@ -318,6 +318,11 @@ async fn damaged_indexes_are_found() {
     cluster.until("app", &format!("SELECT count(*) = 0 {running}"));
 
     cluster.sql("app", "CREATE SCHEMA \"my tools\"; CREATE EXTENSION amcheck WITH SCHEMA \"my tools\"");
+    cluster.sql(
+        "app",
+        "CREATE FUNCTION \"my tools\".bt_index_check(oid, boolean) RETURNS void LANGUAGE plpgsql \
+         AS $$ BEGIN RAISE 'called as %', current_user; END $$",
+    );
     let sound = check(&["sound"]).await.unwrap();
     assert_eq!((sound.indexes, sound.damaged.len()), (2, 0), "{sound:#?}");
     assert!(check(&["sounds"]).await.unwrap_err().message.contains("\"sounds\""));
