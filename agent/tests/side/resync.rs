@@ -261,3 +261,36 @@ fn table_that_becomes_stale_in_the_last_moment_stops_any_switchover() {
         assert!(error.is(Code::DdlNotReplicated) && error.message.contains("resynchronized"), "{error}");
     });
 }
+
+#[test]
+fn recreated_table_keeps_its_publications_options_and_labels() {
+    scenario("resync::recreated_table_keeps_its_publications_options_and_labels", async || {
+        let pair = pair().await;
+        resync_automatically(&pair);
+        let schema = r#"CREATE TABLE feed (id int PRIMARY KEY, "No te" text COMPRESSION pglz, secret text) WITH (toast.autovacuum_enabled = off);
+            ALTER TABLE feed ALTER secret SET (n_distinct = 5), CLUSTER ON feed_pkey; CREATE TABLE member (id int PRIMARY KEY);
+            CREATE PUBLICATION "it's all" FOR TABLE feed; CREATE PUBLICATION part FOR TABLE feed (id, "No te") WHERE (id % 2 = 0);"#;
+        run_strictly(&pair.old, "the tables", schema);
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(
+            &pair,
+            Side::New,
+            "CREATE PUBLICATION own FOR TABLE feed WHERE (id > 1); DROP TABLE member",
+        );
+        let catalogs = "INSERT INTO pg_seclabel SELECT 'feed'::regclass, 'pg_class'::regclass, n, 'anon', 'it''s masked' FROM unnest('{0,3}'::int[]) n; \
+            ALTER EXTENSION plpgsql ADD TABLE member; UPDATE pg_extension SET extconfig = ARRAY['member'::regclass], extcondition = '{WHERE true}'";
+        run_locally(&pair, Side::Old, catalogs);
+
+        // That is a keyword from version 16 on, so the replay fails.
+        pair.old.sql("app", "ALTER TABLE feed ADD system_user varchar(30)");
+        arrived(&pair, Side::Old, "the column");
+        finish(&pair, Side::New).await;
+        resync(&pair, Side::New, &["member"]).await.unwrap();
+        let published = "SELECT pubname, cardinality(attnames), rowfilter FROM pg_publication_tables WHERE pubname !~ '^pgleap' ORDER BY 1";
+        assert_eq!(pair.new.sql("app", published), "it's all|4|\nown|4|(id > 1)\npart|2|((id % 2) = 0)\n");
+        let extension = "SELECT extconfig::regclass[], extcondition FROM pg_extension e JOIN pg_depend ON refobjid = e.oid AND objid = 'member'::regclass";
+        assert_eq!(pair.new.sql("app", extension), pair.old.sql("app", extension));
+        run_locally(&pair, Side::New, "DROP PUBLICATION own");
+        check_same(&pair, Side::Old, "after the recreation");
+    });
+}

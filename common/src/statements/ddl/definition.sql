@@ -59,6 +59,18 @@ LANGUAGE sql STABLE AS $$
   WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = id AND d.deptype IN ('a', 'i')
 $$;
 
+-- A table's memberships in users' publications. Versions before 15 lack two columns, whose names then refer to `absent`.
+CREATE FUNCTION {schema}.memberships(id oid) RETURNS TABLE (key text, statement text) LANGUAGE sql STABLE {portable} AS $$
+  SELECT 'publication ' || pubname, format('DO %L', format('BEGIN IF NOT EXISTS (SELECT FROM pg_publication WHERE pubname = %1$L) THEN RETURN; END IF; '
+      'BEGIN ALTER PUBLICATION %1$I DROP TABLE ONLY %2$s; EXCEPTION WHEN undefined_object THEN NULL; END; EXECUTE %3$L; END', pubname, id::regclass,
+    concat(format('ALTER PUBLICATION %I ADD TABLE ONLY %s', pubname, id::regclass),
+      (SELECT ' (' || string_agg(quote_ident(attname), ', ' ORDER BY attnum) || ')' FROM pg_attribute WHERE attrelid = id AND attnum = ANY (member.prattrs)),
+      ' WHERE (' || pg_get_expr(member.prqual, id) || ')')))
+  FROM (SELECT NULL::pg_node_tree AS prqual, NULL::int2vector AS prattrs) AS absent,
+    LATERAL (SELECT prpubid, prqual, prattrs FROM pg_publication_rel WHERE prrelid = id) AS member JOIN pg_publication p ON p.oid = prpubid
+  WHERE pubname NOT IN ({subscriptions}) AND NOT puballtables
+$$;
+
 -- Everything else about a relation. Parts are created in the order of their `stage`, and removed in the opposite order.
 -- `role` is NULL where the superuser may run the statement. Parts from stage 10 on would harm the copy of the rows or
 -- need them. A foreign key is a part of both of its tables; `other` is the other one.
@@ -127,6 +139,27 @@ LANGUAGE sql STABLE {portable} AS $$
         CASE WHEN relispartition THEN format('ALTER TABLE %s DETACH PARTITION %s', parent, r.name) ELSE format('%s NO INHERIT %s', alter_table, parent) END,
         CASE WHEN relispartition AND NOT {schema}.has_other_owner(id) THEN owner END, NULL
       FROM r, pg_inherits, LATERAL (SELECT inhparent::regclass) AS p(parent) WHERE inhrelid = id
+    -- Those of stage 6 are never removed, because a publisher with SQL version 2 or 3 does not describe them.
+    UNION ALL SELECT m.key, 6, m.statement, NULL, NULL, NULL FROM {schema}.memberships(id) AS m
+    UNION ALL SELECT format('option %s of %s', option_name, attname), 6, alter_column || format('SET (%I = %L)', option_name, option_value), NULL, NULL, NULL
+      FROM a, pg_options_to_table(attoptions) WHERE option_name <> 'pg_attver'
+    UNION ALL SELECT 'option toast.' || option_name, 6, format('%s SET (toast.%I = %L)', alter_table, option_name, option_value), NULL, NULL, NULL
+      FROM r JOIN pg_class t ON t.oid = r.reltoastrelid, pg_options_to_table(t.reloptions)
+    UNION ALL SELECT 'compression ' || attname, 6, alter_column || 'SET COMPRESSION ' || CASE method WHEN 'p' THEN 'pglz' ELSE 'lz4' END, NULL, NULL, NULL
+      FROM (SELECT ''::"char" AS attcompression) AS absent, LATERAL (SELECT attname, alter_column, attcompression AS method FROM a) AS c WHERE method IN ('p', 'l')
+    UNION ALL SELECT 'clustered index', 6, format('%s CLUSTER ON %I', alter_table, x.relname), NULL, NULL, NULL
+      FROM r, pg_index JOIN pg_class x ON x.oid = indexrelid WHERE indrelid = id AND indisclustered AND indisvalid
+    -- The provider has accepted the label on the publisher, and may not be loaded in an apply worker.
+    UNION ALL SELECT concat_ws(' ', 'security label', provider, attname), 6, format('DELETE FROM pg_seclabel WHERE (objoid, classoid, objsubid, provider) = (%1$s); '
+          'INSERT INTO pg_seclabel VALUES (%1$s, %2$L)', format('%1$L::regclass, ''pg_class''::regclass, '
+          'coalesce((SELECT attnum FROM pg_attribute WHERE attrelid = %1$L::regclass AND attname = %2$L), 0), %3$L', r.name, attname, provider), label), NULL, NULL, NULL
+      FROM r, pg_seclabel LEFT JOIN a ON attnum = objsubid WHERE objoid = id AND classoid = 'pg_class'::regclass
+    -- Before any grant, which would be recorded as an initial privilege.
+    UNION ALL SELECT 'extension', 1, format('ALTER EXTENSION %I ADD %s %s', extname, (pg_identify_object(classid, id, 0)).type, r.name), NULL, NULL, NULL
+      FROM r, pg_depend JOIN pg_extension e ON e.oid = refobjid WHERE classid = 'pg_class'::regclass AND objid = id AND deptype = 'e'
+    UNION ALL SELECT 'extension configuration', 6, format('UPDATE pg_extension SET extconfig = extconfig || %1$L::regclass::oid, extcondition = extcondition || %2$L::text '
+        'WHERE extname = %3$L AND (%1$L::regclass::oid = ANY (extconfig)) IS NOT TRUE', r.name, extcondition[array_position(extconfig, id)], extname), NULL, NULL, NULL
+      FROM r, pg_extension WHERE id = ANY (extconfig)
     UNION ALL SELECT kind || ' ' || fired.name, 10, definition || CASE WHEN enabled = 'O' THEN '' ELSE format('; %s %s %s %I', alter_table,
           jsonb_object('{D,DISABLE,R,ENABLE REPLICA,A,ENABLE ALWAYS}') ->> enabled::text, kind, fired.name) END,
         format('DROP %s IF EXISTS %I ON %s', kind, fired.name, r.name), CASE WHEN has_expression THEN owner END, NULL
@@ -140,7 +173,7 @@ LANGUAGE sql STABLE {portable} AS $$
         CASE conrelid WHEN id THEN confrelid ELSE conrelid END
       FROM pg_constraint k JOIN pg_class c ON c.oid = conrelid, LATERAL (SELECT conrelid::regclass) AS t(of_table)
       WHERE contype = 'f' AND conparentid = 0 AND id IN (conrelid, confrelid))
-  SELECT replace(key, '"', ''), replace(CASE WHEN key ^@ 'comment ' THEN statement ELSE {schema}.normalized(statement) END, '"', ''), stage, statement, removal, role,
+  SELECT replace(key, '"', ''), replace(CASE WHEN key ^@ 'comment ' OR stage = 6 THEN statement ELSE {schema}.normalized(statement) END, '"', ''), stage, statement, removal, role,
     CASE WHEN other IS NOT NULL THEN {schema}.names(ARRAY[other]) -> 0 END FROM part
 $$;
 
@@ -209,6 +242,9 @@ DECLARE
   id oid;
   ids oid[] := '{}';
   wanted jsonb[] := '{}';
+  -- The memberships that only the subscriber has survive a recreation too.
+  own jsonb[] := ARRAY(SELECT to_jsonb(m) FROM jsonb_array_elements(definitions) AS d, {schema}.relation(d -> 'name') AS t, {schema}.memberships(t) AS m
+    WHERE before_copy AND NOT d -> 'parts' @> jsonb_build_array(jsonb_build_object('key', replace(m.key, '"', ''))));
   one record;
 BEGIN
   PERFORM {schema}.mute_triggers(false);
@@ -242,9 +278,11 @@ BEGIN
     FOREACH definition IN ARRAY ARRAY(SELECT p FROM jsonb_array_elements(wanted[one.at]) AS p WHERE (p -> 'stage')::int = one.stage
         AND (p ->> 'key', p ->> 'state') NOT IN (SELECT key, state FROM {schema}.parts(one.id)) AND NOT {schema}.is_unusable({schema}.relation(p -> 'other'), ids)) LOOP
       CONTINUE WHEN definition ->> 'key' ^@ 'MAINTAIN ' AND current_setting('server_version_num')::int < 170000;
+      CONTINUE WHEN definition ->> 'key' ^@ 'compression ' AND {schema}.major() < 14;
       PERFORM {schema}.run_part(definition);
     END LOOP;
   END LOOP;
+  PERFORM {schema}.run_part(m) FROM unnest(own) AS m;
   PERFORM {schema}.renew_identity(t) FROM unnest({schema}.logged(ids)) AS t;
   PERFORM {schema}.note_triggers(ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (ids)), true);
   PERFORM {schema}.mute_triggers(true);
