@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "copy",
         "throughput",
         "traffic",
+        "deletions",
         "step",
         "agent",
         "databases",

@@ -2,8 +2,10 @@
 
 use clap::Args;
 use pgleap_proto::fleet::CancelRequest;
+use pgleap_proto::fleet::list_deletions_request::Command;
 
 use super::client::request_id;
+use super::deletions::{Losses, dry_run};
 use super::output::Out;
 use super::{Connection, Outcome, watch};
 
@@ -17,17 +19,26 @@ pub struct Cancel {
     /// Wait until every step is undone
     #[arg(long)]
     wait: bool,
+    /// Only print what would be deleted
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    losses: Losses,
 }
 
 impl Cancel {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        let request =
+            CancelRequest { name: self.name.clone(), request_id: request_id(), accept: self.losses.accept };
+        if self.dry_run {
+            return dry_run(connection, out, Command::Cancel(request)).await;
+        }
         if !self.yes {
             let effect = "Cancelling drops pgleap's replication slots and publications on the old cluster and \
                           removes the new cluster that pgleap created. The old cluster returns to its original state.";
-            // Not irreversible: everything that `cancel` removes can be created again.
+            // The coordinator refuses to remove what cannot be created again.
             out.confirm(&format!("cancel \"{}\"", self.name), effect, false)?;
         }
-        let request = CancelRequest { name: self.name.clone(), request_id: request_id() };
         let reply = connection.open().await?.cancel(request).await?.into_inner();
         if self.wait {
             return watch::follow(connection, out, &reply.operation, true).await;

@@ -2,8 +2,10 @@
 
 use clap::Args;
 use pgleap_proto::fleet::ConvertRequest;
+use pgleap_proto::fleet::list_deletions_request::Command;
 
 use super::client::request_id;
+use super::deletions::{Losses, dry_run};
 use super::output::Out;
 use super::{Connection, Outcome};
 
@@ -16,19 +18,28 @@ pub struct Convert {
     /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
+    /// Only print what would be deleted
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    losses: Losses,
 }
 
 impl Convert {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        if !self.yes {
-            let effect = "The data of one old standby is deleted, and Patroni clones a new standby in its place. Rollback remains possible, to an old cluster with one standby less.";
-            out.confirm(&format!("convert a member of \"{}\"", self.name), effect, false)?;
-        }
         let request = ConvertRequest {
             name: self.name.clone(),
             node: self.node.unwrap_or_default(),
             request_id: request_id(),
+            accept: self.losses.accept,
         };
+        if self.dry_run {
+            return dry_run(connection, out, Command::Convert(request)).await;
+        }
+        if !self.yes {
+            let effect = "The data of one old standby is deleted, and Patroni clones a new standby in its place. Rollback remains possible, to an old cluster with one standby less.";
+            out.confirm(&format!("convert a member of \"{}\"", self.name), effect, true)?;
+        }
         let reply = connection.open().await?.convert(request).await?.into_inner();
         if out.json {
             return Ok(out.value(&reply)?);

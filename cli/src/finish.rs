@@ -1,9 +1,11 @@
 //! `pgleap finish`: ends an operation and drops reverse replication.
 
 use clap::Args;
+use pgleap_proto::fleet::list_deletions_request::Command;
 use pgleap_proto::fleet::{FinishRequest, OperationStatus, StatusRequest};
 
 use super::client::request_id;
+use super::deletions::dry_run;
 use super::output::Out;
 use super::{Connection, Outcome, traffic, watch};
 
@@ -26,19 +28,34 @@ pub struct Finish {
     /// Major version to keep; required if writes never moved to the new cluster
     #[arg(long, value_name = "MAJOR")]
     stay_on: Option<u32>,
-    /// Finish although a slot, subscription, standby or foreign server may depend on the retired cluster
-    #[arg(long, value_delimiter = ',', value_name = "WHAT", value_parser = ["dependents"])]
+    /// "dependents": a slot, subscription, standby or foreign server may depend on the retired cluster. Or a loss that the refusal names
+    #[arg(id = "consents", long = "accept", value_delimiter = ',', value_name = "WHAT", value_parser = consent)]
     accept: Vec<String>,
     /// Do not wait for completion
     #[arg(long)]
     no_wait: bool,
+    /// Only print what would be deleted
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Finish {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+        let request = FinishRequest {
+            name: self.name.clone(),
+            decommission: self.decommission,
+            take_port: self.take_port,
+            remove_old: self.remove_old,
+            request_id: request_id(),
+            stay_on: self.stay_on.unwrap_or_default(),
+            accept: self.accept,
+        };
+        if self.dry_run {
+            return dry_run(connection, out, Command::Finish(request)).await;
+        }
         let mut client = connection.open().await?;
-        let request = StatusRequest { name: self.name.clone(), brief: false };
-        let status = client.status(request).await?.into_inner();
+        let named = StatusRequest { name: self.name.clone(), brief: false };
+        let status = client.status(named).await?.into_inner();
         let outcome = status.operations.first().map(describe_outcome).unwrap_or_default();
         if !self.yes {
             let converts = status
@@ -59,15 +76,6 @@ impl Finish {
             );
             out.confirm(&format!("finish \"{}\"", self.name), &effect, true)?;
         }
-        let request = FinishRequest {
-            name: self.name.clone(),
-            decommission: self.decommission,
-            take_port: self.take_port,
-            remove_old: self.remove_old,
-            request_id: request_id(),
-            stay_on: self.stay_on.unwrap_or_default(),
-            accept: self.accept,
-        };
         let reply = client.finish(request).await?.into_inner();
         out.notice(&outcome);
         if !self.no_wait {
@@ -80,6 +88,11 @@ impl Finish {
         out.notice(&format!("finishing; next: pgleap watch {}", self.name));
         Ok(())
     }
+}
+
+fn consent(value: &str) -> Result<String, &'static str> {
+    let is_valid = value == "dependents" || value.starts_with(pgleap_core::deletions::PREFIX);
+    is_valid.then(|| value.to_owned()).ok_or("expected \"dependents\", or a loss that the dry run names")
 }
 
 /// States which cluster is kept and which is retired.

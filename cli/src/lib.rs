@@ -14,6 +14,7 @@ mod completions;
 mod context;
 mod convert;
 mod database;
+mod deletions;
 mod diff;
 mod events;
 mod evidence;
@@ -346,10 +347,16 @@ pub fn main(version: &'static str) -> ExitCode {
     let matches = help::command().version(version).try_get_matches_from(&arguments);
     let matches = matches.unwrap_or_else(|error| help::with_suggestions(error, &arguments).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    execute(cli, matches.subcommand_name().unwrap_or_default(), version)
+    // Without optimization, the nested checks of a switchover have frames of 300 kB and exceed the default of 2 MB.
+    match tokio::runtime::Builder::new_multi_thread().thread_stack_size(8 << 20).enable_all().build() {
+        Ok(runtime) => runtime.block_on(execute(cli, matches.subcommand_name().unwrap_or_default(), version)),
+        Err(error) => {
+            Out::new(false).notice(&format!("error: could not start worker threads: {error}"));
+            ExitCode::FAILURE
+        }
+    }
 }
 
-#[tokio::main]
 async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
     let mut out = Out::new(cli.is_json());
     let environment = Environment::read();

@@ -156,7 +156,7 @@ async fn convert(connection: &Connection, operation: &str) -> Outcome {
 }
 
 async fn undo(connection: &Connection, out: &mut Out, operation: &str, verbose: bool) -> Outcome {
-    let request = CancelRequest { name: operation.to_owned(), request_id: request_id() };
+    let request = CancelRequest { name: operation.to_owned(), request_id: request_id(), accept: Vec::new() };
     connection.open().await?.cancel(request).await?;
     watch::until_idle(connection, out, operation, verbose).await
 }

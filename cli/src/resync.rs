@@ -4,6 +4,7 @@ use clap::Args;
 use pgleap_proto::fleet::ResyncRequest;
 use pgleap_proto::{Code, Diagnostic};
 
+use super::deletions::Losses;
 use super::output::Out;
 use super::{Connection, Outcome, validate};
 
@@ -17,12 +18,19 @@ pub struct Resync {
     /// Only in this database [default: every database with matching tables]
     #[arg(long, value_name = "NAME")]
     database: Option<String>,
+    #[command(flatten)]
+    losses: Losses,
 }
 
 impl Resync {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let Resync { name, tables, database } = self;
-        let request = ResyncRequest { name: name.clone(), tables, database: database.unwrap_or_default() };
+        let Resync { name, tables, database, losses } = self;
+        let request = ResyncRequest {
+            name: name.clone(),
+            tables,
+            database: database.unwrap_or_default(),
+            accept: losses.accept,
+        };
         let events = connection.open().await?.resync(request).await?.into_inner();
         let interrupted = Diagnostic::new(Code::ResyncContinues, "stopped waiting for the resynchronization")
             .with_detail("The resynchronization continues.")

@@ -5,6 +5,7 @@ use pgleap_common::units::count;
 use pgleap_proto::fleet::{CarriedRows, RetryRequest};
 
 use super::client::request_id;
+use super::deletions::Losses;
 use super::output::Out;
 use super::{Connection, Outcome};
 
@@ -15,11 +16,18 @@ pub struct Retry {
     /// First copy rows that were inserted locally on the subscriber to the publisher
     #[arg(long, visible_alias = "copy-rows")]
     carry: bool,
+    #[command(flatten)]
+    losses: Losses,
 }
 
 impl Retry {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let request = RetryRequest { name: self.name.clone(), request_id: request_id(), carry: self.carry };
+        let request = RetryRequest {
+            name: self.name.clone(),
+            request_id: request_id(),
+            carry: self.carry,
+            accept: self.losses.accept,
+        };
         let reply = connection.open().await?.retry(request).await?.into_inner();
         if out.json {
             return Ok(out.value(&reply)?);

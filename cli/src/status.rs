@@ -226,6 +226,9 @@ fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<Strin
     for blocker in &operation.blockers {
         show("blocker", Some(Tone::Warn), &format::blocker_lines(blocker).join("\n"));
     }
+    for copy in &operation.only_copies {
+        show("note", Some(Tone::Warn), &format!("only copy: {}", copy.description));
+    }
     if let Some(ages) = format::check_ages(operation) {
         show("checked", None, &ages);
     }

@@ -105,11 +105,11 @@ fn rows(out: &Out, comparison: &Comparison) -> String {
         0 => format!("{tables} identical on both clusters"),
         _ => out.paint(Tone::Bad, &format!("{differing} of {tables} DIFFERENT")),
     };
-    let fix = match unresolved_tables.as_slice() {
+    let open = match unresolved_tables.as_slice() {
         [] => String::new(),
-        tables => format!("; repair with \"pgleap resync\": {}", tables.join(", ")),
+        tables => format!("; still differing: {}", tables.join(", ")),
     };
-    format!("compared {} ago{scope}: {result}{fix}", format::seconds(*seconds_ago as f64))
+    format!("compared {} ago{scope}: {result}{open}", format::seconds(*seconds_ago as f64))
 }
 
 fn node(out: &Out, node: &NodeStatus) -> String {

@@ -126,7 +126,7 @@ pub(super) async fn show(
     }
     if is_different {
         out.notice(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
-        out.notice(&format!("to copy a table again: pgleap resync {name} --tables TABLE"));
+        out.notice(&format!("to replace a table on the subscriber, with any rows that only it has: pgleap resync {name} --tables TABLE"));
         return Err(Failure::NeedsAttention);
     }
     Ok(())

@@ -9,6 +9,7 @@ pub mod apply_health;
 pub mod check;
 pub mod codes;
 pub mod definitions;
+pub mod deletions;
 pub mod fleet;
 pub mod format;
 pub mod names;

@@ -488,4 +488,5 @@ codes! {
     DependentsRemain = 8022,
     DatabaseNotChanged = 8023,
     DatabaseInUseByStep = 8024,
+    OnlyCopy = 8025,
 }

@@ -5,6 +5,7 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use crate::Diagnostic;
+use crate::agent::OnlyCopy;
 use crate::fleet::{
     DatabaseStatus, LastSwitchover, OperationEvent, OperationStatus, RolloutStatus, StateCount, StepStatus,
     SwitchoverStatus, TrySwitchoverReply, WaveStatus,
@@ -64,6 +65,39 @@ macro_rules! states {
             }
         }
     };
+}
+
+states! {
+    /// What an [`OnlyCopy`] is.
+    LossKind {
+        /// A database that is not replicated.
+        Database = "database",
+        /// A table that the publisher lacks, or whose rows may differ.
+        Table = "table",
+        /// The large objects of a database.
+        LargeObjects = "large-objects",
+        /// The rows of the unlogged tables of a database.
+        UnloggedTables = "unlogged-tables",
+        /// The changes that the consumer of a slot has not read.
+        Slot = "slot",
+        /// Rows of a database that were written on the subscriber.
+        LocalWrites = "local-writes",
+        /// Transactions that the publisher may have lost in a failover.
+        LostCommits = "lost-commits",
+        /// Rows that a validation has found to differ.
+        DifferingRows = "differing-rows",
+        /// Whatever a node has that could not be inspected.
+        Uninspected = "uninspected",
+        /// The only replica of the primary that stays.
+        Redundancy = "redundancy",
+    }
+}
+
+impl LossKind {
+    /// Describes data of this kind.
+    pub fn of(self, name: &str, description: String) -> OnlyCopy {
+        OnlyCopy { kind: self.into(), name: name.to_owned(), description, accept: String::new() }
+    }
 }
 
 states! {

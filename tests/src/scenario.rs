@@ -154,9 +154,12 @@ impl Scenario {
         self.fleet.pgleap_ok(&["cancel", &self.fleet.name, "--yes", "--wait"]).await.map(drop)
     }
 
-    /// Runs `pgleap finish` to completion.
+    /// Runs `pgleap finish` to completion, even if a failover has left the primary without a standby.
     pub async fn finish(&self) -> Result<()> {
-        self.fleet.pgleap_ok(&["finish", &self.fleet.name, "--yes"]).await.map(drop)
+        self.fleet
+            .pgleap_ok(&["finish", &self.fleet.name, "--yes", "--accept", "loss:redundancy"])
+            .await
+            .map(drop)
     }
 
     /// Waits for the end of the operation, lets clients write more, stops the load, and checks everything.

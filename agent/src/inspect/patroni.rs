@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::fence;
-use crate::patroni::{Daemon, required_standbys, rest, source};
+use crate::patroni::{Daemon, permanent_slot, required_standbys, rest, source};
 
 /// Queries Patroni's REST API. An error is part of the facts.
 pub async fn facts(config: &AgentConfig, node: &Node, patroni: &Patroni) -> PatroniFacts {
@@ -42,6 +42,7 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         diagnostic: None,
         version: status.patroni.version,
         scope: status.patroni.scope,
+        permanent_slot: permanent_slot(&dynamic, &status.patroni.name).unwrap_or_default(),
         member: status.patroni.name,
         role: status.role,
         paused: status.pause || cluster.pause,

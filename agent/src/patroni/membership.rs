@@ -11,7 +11,7 @@ use pgleap_common::patroni::{Cluster, Config, Status};
 use pgleap_proto::node::{Node, Patroni};
 use serde_json::Value;
 
-use super::{Daemon, check_scope, rest};
+use super::{Daemon, check_scope, open, rest};
 use crate::config::AgentConfig;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
@@ -22,8 +22,8 @@ use crate::wait::Wait;
 
 /// How long a joining member may be neither cloning, replaying nor streaming.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(180);
-/// Patroni repeats a failed clone indefinitely.
-const MAX_CLONES: u32 = 3;
+/// Patroni repeats a failed clone or start indefinitely.
+const MAX_ATTEMPTS: u32 = 3;
 
 fn refusal(message: impl Into<String>) -> StepError {
     StepError::new(Code::MemberNotConverted, message)
@@ -33,10 +33,48 @@ fn refusal(message: impl Into<String>) -> StepError {
 pub fn required_standbys(dynamic: &Value) -> u32 {
     let text = |key: &str| dynamic[key].to_string().trim_matches('"').to_lowercase();
     let is_on = |key| !["null", "false", "off", "no", "0"].contains(&text(key).as_str());
-    if is_on("synchronous_mode") && is_on("synchronous_mode_strict") {
-        text("synchronous_node_count").parse().unwrap_or(1).max(1)
-    } else {
-        0
+    // Patroni lowers synchronous_node_count to the number of standbys that it has, but not below one.
+    u32::from(is_on("synchronous_mode") && is_on("synchronous_mode_strict"))
+}
+
+/// The member's slot, if a dynamic configuration has Patroni keep it after the member has left.
+pub fn permanent_slot(dynamic: &Value, member: &str) -> Option<String> {
+    let escape = |c: char| match c {
+        'a'..='z' | '0'..='9' => c.to_string(),
+        '_' | '-' | '.' => "_".to_owned(),
+        _ => format!("u{:04}", u32::from(c)),
+    };
+    let mut slot = String::from_iter(member.to_lowercase().chars().map(escape));
+    slot.truncate(63);
+    let keys = ["slots", "permanent_slots", "permanent_replication_slots"];
+    keys.iter().any(|key| dynamic[key].get(&slot).is_some()).then_some(slot)
+}
+
+/// Whether a member other than `leaving` can be the synchronous standby. `senders` are the rows of the leader's
+/// `pg_stat_replication`; the state `running` of a member does not mean that it streams.
+fn has_other_standby(cluster: &Cluster, senders: &Value, leaving: &str) -> bool {
+    cluster.members.iter().any(|member| {
+        let tag =
+            |name| member.tags.get(name).map(|value| value.to_string().trim_matches('"').to_lowercase());
+        let streams = |row: &Value| row["application_name"] == member.name && row["state"] == "streaming";
+        member.name != leaving
+            && tag("nosync").is_none_or(|value| value == "false")
+            && tag("sync_priority")
+                .is_none_or(|value| value.parse::<i64>().is_ok_and(|priority| priority > 0))
+            && senders.as_array().is_some_and(|rows| rows.iter().any(streams))
+    })
+}
+
+/// Fails unless Patroni can start a clone whose configuration is outside its data directory. It creates neither the
+/// directory nor the rules: it would take its leader's backup of them, which may be the fence.
+pub fn check_config_dir(node: &Node) -> Result<()> {
+    let directory = Path::new(&node.config_file).parent().filter(|path| !path.starts_with(&node.data_dir));
+    match directory {
+        Some(path) if eaccess(path, AccessFlags::W_OK).is_err() || !path.join("pg_hba.conf").is_file() => {
+            Err(refusal(format!("Patroni could not start node {} with config_dir \"{}\"", node.name, path.display()))
+                .with_hint("Create the directory for the user that runs PostgreSQL, put a pg_hba.conf into it, and try again."))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -103,22 +141,29 @@ impl Daemon<'_> {
         data_dir::outside(config, self.node).map(drop)
     }
 
-    /// Fails if the cluster needs this member to accept writes.
-    pub async fn check_dispensable(&self) -> Result<()> {
+    /// Fails if the cluster needs this member to accept writes, or would retain WAL for it indefinitely.
+    pub async fn check_dispensable(&self, config: &AgentConfig) -> Result<()> {
         let (status, context) =
             (check_scope(self.rest(), &self.patroni).await?, || "could not query Patroni");
         let cluster: Cluster = self.rest().get("/cluster").await.with_context(context)?;
-        let required = required_standbys(&self.rest().get("/config").await.with_context(context)?);
-        let others = cluster.members.iter().filter(|other| {
-            other.name != status.patroni.name
-                && other.role != "leader"
-                && !other.is_tagged("nosync")
-                && matches!(other.state.as_str(), "streaming" | "running")
-        });
+        let dynamic: Value = self.rest().get("/config").await.with_context(context)?;
+        let is_strict = required_standbys(&dynamic) > 0;
+        let leader: Value = match cluster.members.iter().find(|member| is_strict && member.role == "leader") {
+            Some(leader) => {
+                open(config, self.scope(), &leader.api_url)?.get("/patroni").await.with_context(context)?
+            }
+            None => Value::Null,
+        };
         if is_primary(&status) {
             Err(refusal(format!("node {} is the leader of its cluster", self.node.name))
                 .with_hint("Run \"patronictl switchover\", then retry."))
-        } else if others.count() < required as usize {
+        } else if let Some(slot) = permanent_slot(&dynamic, &status.patroni.name) {
+            Err(refusal(format!(
+                "permanent slot \"{slot}\" would retain all WAL without node {}",
+                self.node.name
+            ))
+            .with_hint("Remove it from \"slots\" with \"patronictl edit-config\", then retry."))
+        } else if is_strict && !has_other_standby(&cluster, &leader["replication"], &status.patroni.name) {
             Err(refusal(format!(
                 "with synchronous_mode_strict, cluster {} cannot commit without node {}",
                 self.scope(),
@@ -175,20 +220,20 @@ impl Daemon<'_> {
         if !self.is_running().await.unwrap_or(true) {
             self.start(cx).await?;
         }
-        let (mut wait, mut last, mut clones) = (Wait::of(JOIN_TIMEOUT), Value::Null, 0);
+        let (mut wait, mut last, mut attempts) = (Wait::of(JOIN_TIMEOUT), Value::Null, 0);
         while !self.has_joined().await {
             let status: Value = self.rest().get("/patroni").await.unwrap_or_default();
             let state = status["state"].as_str().unwrap_or("not responding");
             if status["state"] != last["state"] {
                 cx.report.progress(0, 0, "", format!("Patroni of node {}: {state}", self.node.name).as_str());
-                clones += u32::from(state == "creating replica");
+                attempts += u32::from(matches!(state, "creating replica" | "start failed"));
             }
             if matches!(state, "creating replica" | "starting")
                 || status["xlog"]["replayed_location"] != last["xlog"]["replayed_location"]
             {
                 wait.restart();
             }
-            if clones > MAX_CLONES || !wait.again().await {
+            if attempts > MAX_ATTEMPTS || !wait.again().await {
                 return Err(refusal(format!(
                     "node {} has not joined cluster {}: {state}",
                     self.node.name,
@@ -204,4 +249,49 @@ impl Daemon<'_> {
 
 fn rename(from: &Path, to: &Path) -> Result<()> {
     durable::rename(from, to).with_context(|| format!("could not rename file \"{}\"", from.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_streaming_member_keeps_strict_mode_working() {
+        for (tags, state, expected) in [
+            (json!({"sync_priority": 2}), "streaming", true),
+            (json!({}), "startup", false),
+            (json!({"nosync": true}), "streaming", false),
+            (json!({"sync_priority": 0}), "streaming", false),
+        ] {
+            let members =
+                json!({"members": [{"name": "db2"}, {"name": "db3", "state": "running", "tags": tags}]});
+            let rows = [("db2", "streaming"), ("db3", state), ("pgleap", "streaming")];
+            let rows = json!(rows.map(|(name, state)| json!({"application_name": name, "state": state})));
+            assert_eq!(
+                has_other_standby(&serde_json::from_value(members).unwrap(), &rows, "db2"),
+                expected,
+                "{tags}"
+            );
+        }
+    }
+
+    #[test]
+    fn permanent_slot_is_found_by_the_name_of_its_member() {
+        let dynamic = json!({"slots": {"db_2_dc1": {"type": "physical"}}});
+        assert_eq!(permanent_slot(&dynamic, "DB-2.dc1").as_deref(), Some("db_2_dc1"));
+        assert_eq!(permanent_slot(&dynamic, "db3"), None);
+    }
+
+    #[test]
+    fn separate_config_dir_must_have_its_rules() {
+        let root = tempfile::tempdir().unwrap();
+        let mut node = Node { data_dir: "/srv/18".into(), ..Node::default() };
+        check_config_dir(&node).unwrap();
+        node.config_file = root.path().join("postgresql.conf").display().to_string();
+        assert!(check_config_dir(&node).unwrap_err().is(Code::MemberNotConverted));
+        std::fs::write(root.path().join("pg_hba.conf"), "").unwrap();
+        check_config_dir(&node).unwrap();
+    }
 }

@@ -37,14 +37,14 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
     rows.iter().map(consumer).collect()
 }
 
-/// The kind, database and name of all [`consumers`], [`subscriptions`] and ordinary databases, in one quick statement.
+/// The kind, database and name of all [`consumers`], [`subscriptions`] and databases except open templates, in one statement.
 pub async fn names(session: &Session) -> Result<Vec<(String, String, String)>> {
     let sql = "SELECT $1::text, database::text, slot_name::text FROM pg_replication_slots \
                WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' \
                UNION ALL SELECT $2::text, datname::text, subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
                WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL \
                UNION ALL SELECT $3::text, datname::text, datname::text FROM pg_database \
-               WHERE oid >= 16384 AND datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+               WHERE oid >= 16384 AND NOT (datallowconn AND datistemplate) AND datname <> 'template0' AND datconnlimit <> -2";
     let rows =
         session.fetch(sql, &[&handover::CONSUMERS, &handover::SUBSCRIPTIONS, &handover::NEW_DATABASES]).await;
     let rows = rows.with_context(|| "could not list the slots, subscriptions and databases")?;

@@ -13,6 +13,7 @@
 //! | `after_failover.rs` | what is left of Abort and Follow when a failover is adopted |
 //! | `blockers.rs`, `leadership.rs` | replies to coordinators and to agents of other hosts |
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
+//! | `only_copies.rs` | lists what only the subscriber has |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
 //! | `handover/` | moves other tools' slots, subscriptions, jobs, large objects and unlogged tables |
@@ -39,6 +40,7 @@ mod local_writes;
 mod lock_out;
 mod lockout_record;
 mod memory;
+mod only_copies;
 mod open;
 mod own_subscriptions;
 mod prepare;
@@ -75,6 +77,7 @@ pub(crate) use after_failover::restore_subscription;
 pub(crate) use leadership::leadership;
 pub(crate) use lockout_record::forget;
 pub use memory::Memory;
+pub use only_copies::only_copies;
 pub(crate) use reconcile::read as offered_rows;
 pub use slots::{Idle, advance_idle};
 

@@ -224,7 +224,7 @@ async fn check_fenced(view: &View, session: &Session) -> Result<()> {
 }
 
 /// The row of the marker table that holds the position of this cluster's last seal.
-fn sealed_row(side: &str) -> String {
+pub(super) fn sealed_row(side: &str) -> String {
     format!("{side}, sealed")
 }
 

@@ -263,6 +263,31 @@ fn subscriber_follows_the_consumers_in_the_background() {
 }
 
 #[test]
+fn slot_that_was_left_behind_keeps_its_changes() {
+    scenario("handover::slot_that_was_left_behind_keeps_its_changes", async || {
+        let (mut pair, third) = (pair_with(SCHEMA).await, server("third", 15));
+        pair.old.sql("app", "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')");
+        pair.old.sql("app", "INSERT INTO feed SELECT generate_series(1, 100)");
+        accept(&mut pair, &["consumers"], 30_000);
+        pair.switch(Side::Old).await;
+        // The consumer creates the slot that it misses.
+        third.sql("postgres", SCHEMA);
+        third.sql("postgres", &subscribe("feed", &pair.new));
+        pair.new.until("app", "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'");
+        let background = Background::connect(&pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
+        background.follow_consumers().await.unwrap();
+        let unread = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes('feed', NULL, NULL, 'proto_version', '1', \
+            'publication_names', 'feed') WHERE get_byte(data, 0) = 73";
+        assert_eq!(pair.old.sql("app", unread), "100\n");
+        accept(&mut pair, &[], 30_000);
+        let error = pair.arm(&pair.token(), Side::New).await.unwrap_err();
+        assert!(error.is(Code::HandoverFailed) && error.message.contains("nothing has read"), "{error}");
+        assert_eq!(pair.old.sql("app", &unread.replace("peek", "get")), "100\n");
+        pair.switch(Side::New).await;
+    });
+}
+
+#[test]
 fn owner_can_dump_and_a_restored_copy_is_inert() {
     scenario("handover::owner_can_dump_and_a_restored_copy_is_inert", async || {
         let pair = pair_with(
@@ -306,6 +331,7 @@ fn anything_newer_than_the_preparation_aborts_the_attempt() {
         for create in [
             "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
             "CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION feed WITH (connect = false)",
+            "CREATE DATABASE late ALLOW_CONNECTIONS false",
             "CREATE DATABASE late",
         ] {
             let token = pair.token();
@@ -314,6 +340,7 @@ fn anything_newer_than_the_preparation_aborts_the_attempt() {
             let error = pair.fence(&token, 60_000).await.unwrap_err();
             assert!(error.is(Code::HandoverFailed) && error.message.contains("\"late\""), "{error}");
             pair.old.sql("app", "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'late'");
+            pair.old.sql("app", "DROP DATABASE IF EXISTS late");
         }
     });
 }

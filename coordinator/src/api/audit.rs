@@ -102,6 +102,7 @@ audited! {
     TrySwitchoverRequest: |r: &Self| if r.to() == Side::Old { "reverse --dry-run" } else { "switchover --dry-run" }, |r: &Self| r.name.clone(), |r: &Self| r.accept.join(", ");
     SwitchoverRequest: |r: &Self| if r.to() == Side::Old { "reverse" } else { "switchover" }, |r: &Self| r.name.clone(), |r: &Self| r.accept.join(", "), @request_id;
     FinishRequest: |_| "finish", |r: &Self| r.name.clone(), @request_id;
+    ListDeletionsRequest: |_| "list deletions", |r: &Self| super::deletions::subject(r).to_owned();
     ReportRequest: |_| "report", |r: &Self| r.name.clone();
     AuditRequest: |_| "audit", |r: &Self| r.name.clone();
     ListRequest: |_| "members list", |_| "members";

@@ -30,7 +30,7 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
     operator.apply_fleet(fixture.apply()).await.unwrap();
     operator.apply_fleet(fixture.apply()).await.unwrap();
     for _ in 0..3 {
-        let cancel = CancelRequest { name: "ledger".into(), request_id: "c-0".into() };
+        let cancel = CancelRequest { name: "ledger".into(), request_id: "c-0".into(), accept: Vec::new() };
         assert_eq!(viewer.cancel(cancel).await.unwrap_err().code(), Code::PermissionDenied);
     }
     let agent = fixture.client(&serving, Role::Agent).await.status(StatusRequest::default()).await;
@@ -50,7 +50,7 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
         ..Default::default()
     };
     assert_eq!(operator.switch_reads(reads).await.unwrap_err().code(), Code::FailedPrecondition);
-    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
+    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into(), accept: Vec::new() };
     operator.cancel(cancel).await.unwrap();
 
     let all = audit(&fixture, &serving, AuditRequest::default()).await;

@@ -186,7 +186,7 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str) -> Option<Blocker>
     let message = "the last validation found rows that differ between the two clusters";
     let error = Diagnostic::new(Code::ValidationFoundDifferences, message).with_hint(format!(
         "Run \"pgleap evidence {cluster}\" to see the keys, and \"pgleap resync {cluster} --tables TABLE\" to \
-         copy a table again."
+         copy a table again, which deletes the rows that only the subscriber has."
     ));
     Some(blocker(error, Some(DIFFERING_ROWS), tables))
 }

@@ -10,9 +10,11 @@ use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
+use super::deletions::validate_accept;
 use super::error::{UNCHANGED, find, internal, precondition, refused};
 use super::propose::Target;
 use crate::driver::{FailoverVerdict, copy_local_writes, observe_all_nodes};
+use pgleap_core::deletions::has_stopped_with;
 use pgleap_core::state::{Command, Status as Lifecycle};
 
 impl Api {
@@ -21,12 +23,12 @@ impl Api {
         peer: &Peer,
         request: CancelRequest,
     ) -> Result<CancelReply, Status> {
-        let CancelRequest { name, request_id } = request;
-        let operation = self
-            .propose_for(peer, Target::OperationOrRollout(&name), &request_id, |operation| Command::Cancel {
-                operation,
-            })
-            .await?;
+        let CancelRequest { name, request_id, accept } = request;
+        validate_accept(&accept, &[])?;
+        let cancel = |operation| Command::Cancel { operation };
+        self.check_deletions(peer, ("cancel", &accept), (&name, &request_id), cancel).await?;
+        let operation =
+            self.propose_for(peer, Target::OperationOrRollout(&name), &request_id, cancel).await?;
         Ok(CancelReply { operation })
     }
 
@@ -35,7 +37,13 @@ impl Api {
         peer: &Peer,
         request: RetryRequest,
     ) -> Result<RetryReply, Status> {
-        let RetryRequest { name, request_id, carry } = request;
+        let RetryRequest { name, request_id, carry, accept } = request;
+        validate_accept(&accept, &[])?;
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let found = find(&state, &name)?;
+        if !carry && has_stopped_with(found, Code::LocalWrites) && state.requests.get(&request_id).is_none() {
+            self.require_consent(peer, found, ("retry", &accept), self.local_writes(found).await).await?;
+        }
         let redirect = self.adopt_failover(peer, &name, &request_id).await?;
         let carried =
             if carry { self.copy_local_writes(peer, &name, &request_id).await? } else { Vec::new() };
@@ -139,8 +147,10 @@ impl Api {
         peer: &Peer,
         request: ConvertRequest,
     ) -> Result<ConvertReply, Status> {
-        let ConvertRequest { name, node, request_id } = request;
-        let convert = |operation| Command::ConvertMember { operation, node };
+        let ConvertRequest { name, node, request_id, accept } = request;
+        validate_accept(&accept, &[])?;
+        let convert = |operation| Command::ConvertMember { operation, node: node.clone() };
+        self.check_deletions(peer, ("convert", &accept), (&name, &request_id), convert).await?;
         Ok(ConvertReply {
             operation: self.propose_for(peer, Target::Operation(&name), &request_id, convert).await?,
         })

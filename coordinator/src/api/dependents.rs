@@ -6,7 +6,7 @@ use futures::future::join_all;
 use pgleap_core::neighbors::{self, Dependent, Report};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status};
-use pgleap_proto::agent::InspectRequest;
+use pgleap_proto::agent::{InspectReply, InspectRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
@@ -18,7 +18,7 @@ use super::error::UNCHANGED;
 use crate::explain::{explain_status, no_response};
 
 /// The value of `finish --accept`.
-const DEPENDENTS: &str = "dependents";
+pub(super) const DEPENDENTS: &str = "dependents";
 /// A switchover only reports the result, and may be an urgent rollback.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -49,7 +49,9 @@ impl Api {
         operation: &Operation,
         accepted: &[String],
     ) -> Result<(), Diagnostic> {
-        let Some(topology) = operation.plan.traffic_topology().filter(|_| accepted.is_empty()) else {
+        let Some(topology) =
+            operation.plan.traffic_topology().filter(|_| accepted.iter().all(|value| value != DEPENDENTS))
+        else {
             return Ok(());
         };
         let (kept, retired) = (topology.leader(operation.traffic.writer), operation.traffic.writer.other());
@@ -79,7 +81,7 @@ impl Api {
             .with_hint(format!("Follow these hints, or accept the consequences with \"{command}\".")))
     }
 
-    async fn inspect_cluster<'t>(
+    pub(super) async fn inspect_cluster<'t>(
         &self,
         topology: &'t TrafficTopology,
         side: Side,
@@ -91,13 +93,31 @@ impl Api {
         join_all(topology.nodes.iter().filter(|(of, _)| *of == side).map(inspect)).await
     }
 
+    pub(super) async fn inspect_neighbors(
+        &self,
+        at: &OnHost<Node>,
+        wait: bool,
+        limit: Duration,
+    ) -> Inspected {
+        let request = InspectRequest { neighbors_of: Some(at.what.clone()), ..InspectRequest::default() };
+        match self.inspect_host(at, request, wait, limit).await?.neighbors {
+            Some(found) if !found.error.is_empty() => Err(found.error),
+            found => Ok(found),
+        }
+    }
+
     /// With `wait`, an agent may restart meanwhile.
-    async fn inspect_neighbors(&self, at: &OnHost<Node>, wait: bool, limit: Duration) -> Inspected {
+    pub(super) async fn inspect_host(
+        &self,
+        at: &OnHost<Node>,
+        request: InspectRequest,
+        wait: bool,
+        limit: Duration,
+    ) -> Result<InspectReply, String> {
         let call = || async {
             let mut client =
                 self.agents.client(&at.host, &at.agent).await.map_err(|error| error.to_string())?;
-            let request = InspectRequest { neighbors_of: Some(at.what.clone()), ..InspectRequest::default() };
-            client.inspect(request).await.map_err(|status| {
+            client.inspect(request.clone()).await.map_err(|status| {
                 self.agents.forget(&at.host, &at.agent);
                 explain_status(&status)
             })
@@ -110,18 +130,8 @@ impl Api {
                 }
             }
         };
-        match timeout(limit, calls).await.map_err(|_| no_response(limit))??.into_inner().neighbors {
-            Some(found) if !found.error.is_empty() => Err(found.error),
-            found => Ok(found),
-        }
+        Ok(timeout(limit, calls).await.map_err(|_| no_response(limit))??.into_inner())
     }
-}
-
-/// Rejects unknown values of `finish --accept`.
-pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
-    let Some(value) = accepted.iter().find(|value| *value != DEPENDENTS) else { return Ok(()) };
-    Err(Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{value}\" for --accept"))
-        .with_hint(format!("The only valid value is {DEPENDENTS}.")))
 }
 
 fn reports<'a>(all: &'a [(&OnHost<Node>, Inspected)]) -> Vec<Report<'a>> {

@@ -153,6 +153,28 @@ impl Api {
         Ok(Compared { differences, unexplained, left_out })
     }
 
+    /// The tables that the publisher lacks.
+    pub(super) async fn tables_of_subscriber(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Result<Vec<ObjectName>, NotCompared> {
+        let databases = topology.cluster.databases.iter().map(|one| one.database.clone()).collect();
+        let request = DefinitionsRequest {
+            operation: operation.id.clone(),
+            databases,
+            ..DefinitionsRequest::default()
+        };
+        let read = |side| self.read_one(topology.leader(side), Time::Now, request.clone());
+        // In this order, a table that is being created is not reported.
+        let own = read(operation.traffic.writer.other()).await?.unwrap_or_default();
+        let published = read(operation.traffic.writer).await?.unwrap_or_default();
+        let mut tables =
+            Vec::from_iter(own.into_keys().filter(|one| one.kind == "table" && !published.contains_key(one)));
+        tables.sort_by_cached_key(|one| (one.database.clone(), one.name.clone()));
+        Ok(tables)
+    }
+
     /// Reads all sources concurrently: the old and the new cluster now and at the conversion, and, after a
     /// switchover, the publisher at the time of that switchover.
     async fn read(

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use pgleap_core::format::blocker_lines;
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
-use pgleap_proto::agent::{InspectRequest, NodeQuery, ServerFacts};
+use pgleap_proto::agent::{InspectRequest, NodeQuery, OnlyCopy, ServerFacts};
 use pgleap_proto::fleet::{Blocker, Reminder};
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
@@ -34,6 +34,8 @@ pub(super) struct Inspection {
     pub reminders: Option<Vec<Reminder>>,
     /// Those of the primary that accepts writes.
     pub neighbors: Option<Neighbors>,
+    /// Empty in the inspection for a switchover.
+    pub only_copies: Vec<OnlyCopy>,
     /// When it completed.
     pub at: Instant,
 }
@@ -89,7 +91,11 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let mut inspection = api.inspect_primaries(&operation, &topology, &[]).await;
+            let (inspection, only_copies) = tokio::join!(
+                api.inspect_primaries(&operation, &topology, &[]),
+                Box::pin(api.left_behind(&operation))
+            );
+            let mut inspection = Inspection { only_copies, ..inspection };
             sender.send_modify(|cached| {
                 inspection.reminders = inspection.reminders.take().or_else(|| cached.take()?.reminders);
                 *cached = Some(inspection);
@@ -135,6 +141,7 @@ impl Api {
                 blockers: Ok(blockers),
                 reminders,
                 neighbors: source.neighbors,
+                only_copies: Vec::new(),
                 at: Instant::now(),
             })
         };
@@ -142,6 +149,7 @@ impl Api {
             blockers: Err(error),
             reminders: None,
             neighbors: None,
+            only_copies: Vec::new(),
             at: Instant::now(),
         })
     }

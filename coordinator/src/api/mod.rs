@@ -8,6 +8,7 @@ mod comparisons;
 mod consents;
 mod control;
 mod databases;
+mod deletions;
 mod dependents;
 mod diff;
 mod error;
@@ -64,12 +65,12 @@ use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, Blocker,
     CancelReply, CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest,
     ConvertReply, ConvertRequest, DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest,
-    FinishReply, FinishRequest, HeldClients, HoldReply, HoldRequest, LagStatus, OperationEvent, PlanReply,
-    PlanRequest, ProceedReply, ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply,
-    SetDatabaseRequest, ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply,
-    StartRolloutRequest, StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply,
-    SwitchoverRequest, ThrottleReply, ThrottleRequest, TrySwitchoverReply, TrySwitchoverRequest,
-    ValidateEvent, ValidateRequest,
+    FinishReply, FinishRequest, HeldClients, HoldReply, HoldRequest, LagStatus, ListDeletionsReply,
+    ListDeletionsRequest, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest,
+    ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply, SetDatabaseRequest, ShowFleetReply,
+    ShowFleetRequest, StartReply, StartRequest, StartRolloutReply, StartRolloutRequest, StatusReply,
+    StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest, ThrottleReply,
+    ThrottleRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -298,6 +299,15 @@ impl Fleet for Api {
     async fn finish(&self, request: Request<FinishRequest>) -> Result<Response<FinishReply>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "finish an operation").await?;
         let result = self.finish_operation(&caller.peer, request).await;
+        caller.answer(result).await
+    }
+
+    async fn list_deletions(
+        &self,
+        request: Request<ListDeletionsRequest>,
+    ) -> Result<Response<ListDeletionsReply>, Status> {
+        let (caller, request) = self.audit.admit(request, CHANGE, "run a dry run").await?;
+        let result = self.show_deletions(request).await;
         caller.answer(result).await
     }
 

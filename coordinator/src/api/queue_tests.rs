@@ -48,7 +48,7 @@ fn hold(name: &str, at: &str) -> HoldRequest {
 }
 
 fn cancel(name: &str) -> CancelRequest {
-    CancelRequest { name: name.into(), request_id: format!("c-{name}") }
+    CancelRequest { name: name.into(), request_id: format!("c-{name}"), accept: Vec::new() }
 }
 
 #[tokio::test]

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use futures::future::{join_all, join3};
 use jiff::Timestamp;
-use pgleap_proto::Diagnostic;
+use pgleap_proto::agent::OnlyCopy;
 use pgleap_proto::fleet::{
     Blocker, CoordinatorStatus, LagStatus, OperationStatus, PhaseTime, Reminder, StatusReply, StatusRequest,
     StepStatus,
 };
 use pgleap_proto::raft::MemberStatus;
 use pgleap_proto::states::StepState as ShownState;
+use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -22,6 +23,7 @@ use super::{Api, failover_status, fleet_status, follower_status, forecast, traff
 use crate::driver::{LiveStatus, TrafficNow};
 use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
+use pgleap_core::deletions::has_stopped_with;
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::operation::StepRecord;
 use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Lifecycle, StepState, Verb};
@@ -46,6 +48,7 @@ struct Readiness {
     blockers: Vec<Blocker>,
     deferred_checks: Vec<String>,
     reminders: Vec<Reminder>,
+    only_copies: Vec<OnlyCopy>,
     schema_age: Option<Duration>,
     inspection_age: Option<Duration>,
 }
@@ -93,12 +96,14 @@ impl Api {
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
         let operations = selected.iter().zip(details).map(|(operation, (lag, readiness, apply_rates))| {
-            let Readiness { blockers, deferred_checks, reminders, schema_age, inspection_age } = readiness;
+            let Readiness { blockers, deferred_checks, reminders, only_copies, schema_age, inspection_age } =
+                readiness;
             let mut status = OperationStatus {
                 apply_rates,
                 blockers,
                 deferred_checks,
                 reminders,
+                only_copies,
                 schema_comparison_age_seconds: schema_age.map(|age| age.as_secs_f64()),
                 inspection_age_seconds: inspection_age.map(|age| age.as_secs_f64()),
                 ..present(operation, lag, &live, now)
@@ -160,6 +165,7 @@ impl Api {
             deferred_checks: source.deferred_checks(),
             schema_age: self.schema_comparison_age(operation),
             inspection_age: inspection.as_ref().map(|inspection| inspection.at.elapsed()),
+            only_copies: inspection.iter().flat_map(|inspection| inspection.only_copies.clone()).collect(),
             reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),
         }
     }
@@ -366,6 +372,9 @@ pub(super) fn next(operation: &Operation) -> String {
         | Lifecycle::Switching
         | Lifecycle::Finishing => {
             format!("pgleap watch {id}")
+        }
+        Lifecycle::Stopped(_) if has_stopped_with(operation, Code::LocalWrites) => {
+            format!("pgleap retry {id} --carry")
         }
         Lifecycle::Stopped(stop) if stop.failover && writer == Side::New => {
             format!(

@@ -134,7 +134,7 @@ async fn upgrade_from_fleet_file_until_ready_and_cancel() {
     let refused = client.apply_fleet(change).await.unwrap_err();
     assert!(diagnostic(&refused).is(ErrorCode::ClusterDefinitionInUse), "{refused}");
 
-    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
+    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into(), accept: Vec::new() };
     client.cancel(cancel.clone()).await.unwrap();
     client.cancel(cancel).await.unwrap();
     events_until(&mut client, &operation, "cancelled").await;

@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::blockers::{Source, refusal, validate_accept};
+use super::dependents::DEPENDENTS;
 use super::error::{UNCHANGED, find, internal, invalid, operation_of, precondition, refused};
 use super::propose::Target;
-use super::{Api, dependents};
+use super::{Api, deletions};
 use crate::driver::{DryRun, dry_run};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Side, TrafficTopology};
@@ -189,30 +190,35 @@ impl Api {
         peer: &Peer,
         request: FinishRequest,
     ) -> Result<FinishReply, Status> {
-        let FinishRequest { name, decommission, request_id, stay_on, accept, take_port, remove_old } =
-            request;
-        dependents::validate_accept(&accept).map_err(invalid)?;
+        let FinishRequest { name, request_id, stay_on, accept, .. } = &request;
+        deletions::validate_accept(accept, &[DEPENDENTS])?;
         let state = self.raft.read().await.map_err(refused)?.state;
         // The request is repeated after it succeeded: return the same reply, whatever the operation's state.
-        if state.requests.get(&request_id).is_none() {
-            let found = find(&state, &name)?;
-            stays_on(found, stay_on).map_err(precondition)?;
+        if state.requests.get(request_id).is_none() {
+            let found = find(&state, name)?;
+            stays_on(found, *stay_on).map_err(precondition)?;
             if may_finish(found) {
-                self.check_dependents(found, &accept).await.map_err(precondition)?;
-                if !accept.is_empty() {
-                    let detail = format!("finish --accept {}", accept.join(","));
+                self.check_dependents(found, accept).await.map_err(precondition)?;
+                if accept.iter().any(|value| value == DEPENDENTS) {
+                    let detail = format!("finish --accept {DEPENDENTS}");
                     self.record(peer, Note::new(CONSENT, &found.plan.cluster, &found.id, detail)).await?;
                 }
             }
         }
-        let operation = self
-            .propose_for(peer, Target::Operation(&name), &request_id, |operation| Command::Finish {
-                operation,
-                decommission,
-                takeover: pgleap_core::state::Takeover { take_port, remove_old },
-            })
-            .await?;
-        Ok(FinishReply { operation })
+        let command = |operation| finish_command(operation, &request);
+        self.check_deletions(peer, ("finish", accept), (name, request_id), command).await?;
+        Ok(FinishReply {
+            operation: self.propose_for(peer, Target::Operation(name), request_id, command).await?,
+        })
+    }
+}
+
+pub(super) fn finish_command(operation: String, request: &FinishRequest) -> Command {
+    let &FinishRequest { decommission, take_port, remove_old, .. } = request;
+    Command::Finish {
+        operation,
+        decommission,
+        takeover: pgleap_core::state::Takeover { take_port, remove_old },
     }
 }
 

@@ -220,7 +220,7 @@ async fn switchover_rollback_switchover_and_finish() {
     client.switchover(to(Side::New, "w-1", &["large-objects"])).await.unwrap();
     let refused = client.switchover(to(Side::New, "w-2", &[])).await.unwrap_err();
     assert!(diagnostic(&refused).is(ErrorCode::AlreadySwitched), "{refused}");
-    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into() };
+    let cancel = CancelRequest { name: "ledger".into(), request_id: "c-1".into(), accept: Vec::new() };
     let refused = client.cancel(cancel).await.unwrap_err();
     assert!(
         ["pgleap reverse", "pgleap finish"].iter().all(|next| refused.message().contains(next)),

@@ -48,13 +48,14 @@ pub(super) fn blockers(
         error.with_hint("Run COMMIT PREPARED or ROLLBACK PREPARED for each.")
     });
 
-    let created = check::replicated(source).filter(|database| !is_replicated(database));
+    let closed = source.databases.iter().filter(|one| !one.allow_connections && one.name != "template0");
+    let created = check::replicated(source).chain(closed).filter(|database| !is_replicated(database));
     let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
     let message = "some databases are not replicated";
     let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
         error
             .with_detail("Their data will be missing on the other cluster.")
-            .with_hint("Run \"pgleap database replicate\" for each, or drop them.")
+            .with_hint("Run \"pgleap database replicate\" for each. It has to allow connections.")
     });
 
     let large = counted(|database| database.large_objects, "large object", "large objects");
@@ -192,7 +193,8 @@ mod tests {
     #[test]
     fn each_kind_of_unreplicated_data_is_a_blocker() {
         let expected = |value: &str| (Code::DataNotReplicated, value.to_owned());
-        assert_eq!(of_databases(vec![database("postgres")], false), []);
+        assert_eq!(of_databases(vec![database("template0")], false), []);
+        assert_eq!(summary(&of_databases(vec![database("closed")], false)), [expected(NEW_DATABASES)]);
         let found = of_databases(vec![database("app")], false);
         assert_eq!(summary(&found), [LARGE_OBJECTS, UNLOGGED_TABLES, MATERIALIZED_VIEWS].map(expected));
         assert!(found[1].items[0].contains("public.cache"), "{found:?}");

@@ -10,6 +10,7 @@ use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
 use pgleap_proto::caller::Meant;
 use pgleap_proto::fleet::{ComparedNodes, ResyncRequest, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::node::Node;
+use pgleap_proto::states::LossKind;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CheckIndexes, DatabaseSlot, Validate, output};
 use pgleap_proto::{Code, Diagnostic};
@@ -60,7 +61,7 @@ impl Api {
     pub(super) async fn run_resync(
         &self,
         caller: &Authorized,
-        ResyncRequest { name, tables, database }: ResyncRequest,
+        ResyncRequest { name, tables, database, accept }: ResyncRequest,
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &name)?;
@@ -79,6 +80,12 @@ impl Api {
             let message = format!("database \"{database}\" does not exist or is not replicated");
             return Err(invalid(Diagnostic::new(Code::ResyncFailed, message)));
         }
+        super::deletions::validate_accept(&accept, &[])?;
+        let mut losses = self.local_writes(operation).await;
+        losses.retain(|one| {
+            database.is_empty() || one.name == database || one.kind != LossKind::LocalWrites.as_str()
+        });
+        self.require_consent(&caller.peer, operation, ("resync", &accept), losses).await?;
         let call = to_subscriber(operation, &topology, What::Resync(params));
         self.relay(caller, &topology, writer, vec![call]).await
     }

@@ -91,9 +91,9 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     let before = serving.state().await;
 
     let huge = "x".repeat(1 << 20);
-    let cancel = CancelRequest { name: "x".into(), request_id: huge.clone() };
+    let cancel = CancelRequest { name: "x".into(), request_id: huge.clone(), accept: Vec::new() };
     refused(client.cancel(cancel).await, Code::InvalidArgument, "request id has 1048576 bytes");
-    let retry = RetryRequest { name: huge.clone(), request_id: String::new(), carry: false };
+    let retry = RetryRequest { name: huge.clone(), ..RetryRequest::default() };
     refused(client.retry(retry).await, Code::InvalidArgument, "is 300");
     let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 1000], ..Default::default() };
     refused(client.switchover(accept).await, Code::InvalidArgument, "is 300");

@@ -76,9 +76,9 @@ pub(super) async fn perform(
         }
         Action::Proceed => _ = api.proceed(visitor.request(ProceedRequest { name, request_id })).await?,
         Action::Retry => {
-            _ = api.retry(visitor.request(RetryRequest { name, request_id, carry: false })).await?
+            _ = api.retry(visitor.request(RetryRequest { name, request_id, carry: false, accept })).await?
         }
-        Action::Cancel => _ = api.cancel(visitor.request(CancelRequest { name, request_id })).await?,
+        Action::Cancel => _ = api.cancel(visitor.request(CancelRequest { name, request_id, accept })).await?,
         Action::Switchover | Action::Reverse if !form.one("dry-run").is_empty() => {
             return Ok(Some(Findings::DryRun(dry_run(api, visitor, &name, to).await?.into())));
         }
@@ -129,8 +129,12 @@ pub(super) async fn perform(
             if table.is_empty() || table.contains('*') || database.is_empty() {
                 return Err(invalid("Choose a database and one table. For wildcards, use pgleap resync."));
             }
-            start_resync(api, visitor, ResyncRequest { name, tables: vec![table.to_owned()], database })
-                .await?;
+            start_resync(
+                api,
+                visitor,
+                ResyncRequest { name, tables: vec![table.to_owned()], database, accept },
+            )
+            .await?;
         }
     }
     Ok(None)

@@ -12,10 +12,15 @@ impl PlannedStep {
         convert.member.as_ref().zip(convert.node.as_ref())
     }
 
-    /// The name of the node that the step works on. Every action has it in the field `node`.
-    pub fn node_name(&self) -> Option<String> {
+    /// The node that the step works on. Every action has it in the field `node`.
+    pub fn node(&self) -> Option<Node> {
         let kind = serde_json::to_value(&self.action.kind).ok()?;
-        Some(kind.as_object()?.values().next()?["node"]["name"].as_str()?.to_owned())
+        serde_json::from_value(kind.as_object()?.values().next()?["node"].clone()).ok()
+    }
+
+    /// The name of [`PlannedStep::node`].
+    pub fn node_name(&self) -> Option<String> {
+        self.node().map(|node| node.name)
     }
 }
 

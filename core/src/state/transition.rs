@@ -29,6 +29,18 @@ pub(super) struct EntryContext<'a> {
     pub by: &'a str,
 }
 
+impl Operation {
+    /// The operation as this command would leave it.
+    ///
+    /// # Errors
+    /// When the log would reject the command.
+    pub fn preview(&self, command: &Command) -> Result<Operation, Rejection> {
+        let mut after = self.clone();
+        let entry = EntryContext { position: Position { index: 0, term: 0 }, at: self.status_since, by: "" };
+        apply(&mut after, entry, command).map(|_| after)
+    }
+}
+
 /// Changes the operation, or refuses and changes nothing.
 pub(super) fn apply(
     operation: &mut Operation,

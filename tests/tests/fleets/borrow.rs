@@ -38,6 +38,8 @@ async fn file_of_orders(server: &Server) -> Result<impl PartialEq + use<>> {
 }
 
 async fn convert(scenario: &Scenario, node: &str) -> Result<()> {
+    let listed = scenario.fleet.pgleap_ok(&["convert", "ledger", "--dry-run"]).await?;
+    ensure!(listed.lines().count() == 1 && listed.contains("of node o2 "), "{listed}");
     scenario.fleet.pgleap_ok(&["convert", "ledger", "--yes"]).await?;
     let id = format!("route.keep_traffic/{node}");
     scenario

@@ -184,7 +184,7 @@ async fn old_cluster_failover_after_switchover_is_survived() -> Result<()> {
 
     let early = scenario.fleet.pgleap(&["abandon", &name, &former, "--yes"]).await?;
     ensure!(early.code != 0, "abandon succeeded before cancel or finish: {}", early.text());
-    scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
+    scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait", "--accept", "loss:redundancy"]).await?;
     scenario.fleet.pgleap_ok(&["abandon", &name, &former, "--yes"]).await?;
     scenario.fleet.wait_for("the end", LIMIT, |s| s.state == "finished").await?;
     scenario.write_more(100).await?;
@@ -218,7 +218,7 @@ async fn new_cluster_failover_after_switchover_is_survived() -> Result<()> {
     require_writable(&scenario, &promoted).await?;
     let cancel = scenario.fleet.pgleap(&["cancel", &name, "--yes"]).await?;
     ensure!(cancel.code != 0, "the new cluster's writes would be lost: {}", cancel.text());
-    scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait"]).await?;
+    scenario.fleet.pgleap_ok(&["finish", &name, "--yes", "--no-wait", "--accept", "loss:redundancy"]).await?;
     let stopped = scenario.fleet.wait_stopped("the finish to stop", LIMIT).await?;
     ensure!(stopped.reason.contains("pgleap abandon"), "{}", stopped.reason);
     let former = scenario.fleet.new[1].name.clone();

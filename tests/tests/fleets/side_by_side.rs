@@ -61,7 +61,16 @@ async fn cancels_then_upgrades_with_checksums_and_removes_the_old_data() -> Resu
     ensure!(fleet.old.primary().until("postgres", "SHOW data_checksums").await? == "off");
     let refused = fleet.pgleap(&["finish", "ledger", "--yes", "--take-port"]).await?;
     ensure!(refused.code == 1 && refused.text().contains("poolers"), "{}", refused.text());
-    fleet.pgleap_ok(&["finish", "ledger", "--yes", "--remove-old"]).await?;
+    let listed = fleet.pgleap_ok(&["finish", "ledger", "--remove-old", "--dry-run"]).await?;
+    let names = |node: &Server| listed.contains(&format!("\"{}\"", node.data_dir.display()));
+    ensure!(fleet.old.nodes.iter().all(names) && !fleet.new.iter().any(names), "{listed}");
+    let old = fleet.old.primary().connect("postgres").await?;
+    old.batch_execute("SET default_transaction_read_only = off").await?;
+    old.batch_execute("CREATE DATABASE closed TEMPLATE template0 ALLOW_CONNECTIONS false").await?;
+    let finish = ["finish", "ledger", "--yes", "--remove-old", "--accept", "loss:database:closed"];
+    let refused = fleet.pgleap(&finish[..4]).await?;
+    ensure!(refused.code == 1 && refused.text().contains(finish[5]), "{}", refused.text());
+    fleet.pgleap_ok(&finish).await?;
     scenario.write_more(30).await?;
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
@@ -105,7 +114,10 @@ async fn under_patroni_survives_the_loss_of_a_host() -> Result<()> {
 }
 
 pub async fn finish_without(scenario: &Scenario, host: &str) -> Result<()> {
-    scenario.fleet.pgleap_ok(&["finish", "ledger", "--yes", "--no-wait", "--accept", "dependents"]).await?;
+    let finish = |accept| ["finish", "ledger", "--yes", "--no-wait", "--accept", accept];
+    let refused = scenario.fleet.pgleap(&finish("dependents")).await?;
+    ensure!(refused.code == 1 && refused.text().contains("no streaming standby"), "{}", refused.text());
+    scenario.fleet.pgleap_ok(&finish("dependents,loss:redundancy")).await?;
     scenario.fleet.pgleap_ok(&["abandon", "ledger", host, "--yes"]).await?;
     scenario.fleet.wait_for("the finish", TIMEOUT, |status| status.state == "finished").await.map(drop)
 }

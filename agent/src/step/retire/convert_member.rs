@@ -6,7 +6,7 @@ use pgleap_proto::step::{ConvertMember, Output};
 
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, required};
-use crate::patroni::{Daemon, check_has_leader};
+use crate::patroni::{Daemon, check_config_dir, check_has_leader};
 use crate::pg::data_dir;
 use crate::state::records;
 use crate::step::route::keep_traffic::KeepTrafficStep;
@@ -32,8 +32,9 @@ impl Step for ConvertMemberStep {
         }
         old.check_removable(&cx.config)?;
         new.check_file()?;
+        check_config_dir(node)?;
         if !cx.finishing {
-            old.check_dispensable().await?;
+            old.check_dispensable(&cx.config).await?;
         }
         Ok(Probe::Ready)
     }

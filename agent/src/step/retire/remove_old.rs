@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use pgleap_proto::step::{Output, RemoveOld};
 
 use crate::context::Context;
-use crate::error::{Result, StepError, required};
+use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::data_dir;
 use crate::step::{Probe, Step, verify_by_probe};
@@ -27,7 +27,7 @@ impl Step for RemoveOldStep {
             data_dir::outside(&cx.config, old)?;
             let refusal = |reason: &str| {
                 Err(StepError::unspecified(format!("cannot remove \"{}\" because {reason}", old.data_dir))
-                    .with_hint("Correct that or empty the directory yourself, then retry."))
+                    .with_hint("Correct that, then retry."))
             };
             if ctl::state(node).await? == ServerState::Stopped {
                 return refusal("the new node on this host is not running");
@@ -36,6 +36,9 @@ impl Step for RemoveOldStep {
                 && system_identifier(Path::new(&old.data_dir)) != Some(self.0.system_identifier)
             {
                 return refusal("it does not belong to the old cluster");
+            }
+            if let Some(path) = data_dir::shared_path(old, node).with_context(|| "could not resolve links")? {
+                return refusal(&format!("the new node would lose \"{}\"", path.display()));
             }
             probe = Probe::Ready;
         }

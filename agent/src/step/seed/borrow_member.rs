@@ -61,7 +61,7 @@ impl Step for BorrowMemberStep {
                 ));
             }
             daemon.check_removable(&cx.config)?;
-            daemon.check_dispensable().await?;
+            daemon.check_dispensable(&cx.config).await?;
         }
         Ok(Probe::Ready)
     }
@@ -75,7 +75,7 @@ impl Step for BorrowMemberStep {
             standby::catch_up_with(cx, member, required(&self.0.upstream, "upstream")?).await?;
             config_copy::put_if_outside(member, CONFIGURATION).await?;
             check_has_leader(&cx.config, &self.0.old_members).await?;
-            daemon.check_dispensable().await?;
+            daemon.check_dispensable(&cx.config).await?;
         }
         daemon.leave(cx).await?;
         if !to.join(ORIGINAL).exists() {

@@ -71,6 +71,9 @@ impl Background {
         {
             return Ok(());
         }
+        if overwrite::unread_slots(&self.view, &session).await?.iter().any(|unread| unread == slot) {
+            return Ok(());
+        }
         let (timeout, name) = (STEP_TIMEOUT.as_millis(), sql::literal(slot));
         let from = slots::find(&session, slot).await?.map_or(0, |slot| slot.confirmed.0);
         let to = Lsn(from + MAX_WAL_STEP);

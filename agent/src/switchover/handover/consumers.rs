@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::super::sessions::make_durable;
 use super::primary::{Link, Primary};
-use super::{Notes, Participant};
+use super::{Notes, Participant, overwrite};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::patroni::{self, dynamic};
 use crate::pg::sql::{Session, literal};
@@ -180,6 +180,11 @@ async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mu
         let dropped = session.execute("SELECT pg_drop_replication_slot($1)", &[&trial.slot]).await;
         dropped.with_context(|| "could not drop a temporary replication slot")?;
         *created += 1;
+    } else if overwrite::unread_slots(target.view, &session).await?.contains(slot) {
+        let message =
+            format!("replication slot \"{slot}\" on node {} has changes that nothing has read", node.name);
+        return Err(StepError::new(Code::HandoverFailed, message)
+            .with_hint("An earlier switchover left it behind. Let a consumer read it there."));
     } else if !neighbors::consumers(&session).await?.iter().any(|own| is_placeholder(own, consumer)) {
         let message = format!("node {} already uses a replication slot \"{slot}\"", node.name);
         return Err(

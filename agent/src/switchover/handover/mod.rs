@@ -6,7 +6,7 @@
 mod background;
 mod consumers;
 mod large_objects;
-mod overwrite;
+pub(super) mod overwrite;
 mod primary;
 mod schedulers;
 mod subscriptions;

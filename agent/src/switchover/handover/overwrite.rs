@@ -5,10 +5,11 @@
 
 use pgleap_proto::traffic::{Side, SideDatabase};
 
+use super::super::slots::sealed_row;
 use super::super::view::View;
 use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::labels;
 use crate::pg::sql::{Session, ident};
+use crate::pg::{labels, neighbors};
 
 fn key(kind: &str, database: &SideDatabase) -> String {
     format!("{kind} {}", database.forward_slot)
@@ -19,6 +20,35 @@ pub(super) async fn allow(session: &Session, kind: &str, database: &SideDatabase
     labels::put(session, &key(kind, database), &mark).await
 }
 
+/// The attempt that has left the subscriber's data of this kind behind, if one has. `session` belongs to the database.
+pub(in crate::switchover) async fn left_by(
+    view: &View,
+    session: &Session,
+    (kind, database): (&str, &SideDatabase),
+) -> Result<Option<i64>> {
+    let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
+    let row = session.query_one(&sql, &[&view.row()]).await;
+    let mark: i64 = row.with_context(|| "could not read the marker")?.get(0);
+    let is_copy = (view.side, mark) == (Side::New, 0)
+        || labels::get(session, &key(kind, database)).await? == Some(mark);
+    Ok((!is_copy).then_some(mark))
+}
+
+/// The consumers' slots in the session's database that have unread changes from when this cluster accepted writes.
+/// A slot that was handed over is dropped, and a placeholder is created later.
+pub(in crate::switchover) async fn unread_slots(view: &View, session: &Session) -> Result<Vec<String>> {
+    let sql = format!(
+        "SELECT current_database()::text, mark FROM {}.marker WHERE side = $1",
+        ident(&view.cluster.tag)
+    );
+    let row = session.query_opt(&sql, &[&sealed_row(view.row())]).await;
+    let Some(row) = row.with_context(|| "could not read the marker")? else { return Ok(Vec::new()) };
+    let (database, sealed): (&str, i64) = (row.get(0), row.get(1));
+    let mut slots = neighbors::consumers(session).await?;
+    slots.retain(|one| one.database == database && one.confirmed_lsn < sealed.cast_unsigned());
+    Ok(slots.into_iter().map(|one| one.slot).collect())
+}
+
 /// Fails if the subscriber's data may be the only copy. `session` belongs to the database.
 pub(super) async fn check(
     view: &View,
@@ -26,13 +56,7 @@ pub(super) async fn check(
     (kind, database): (&str, &SideDatabase),
     is_empty: bool,
 ) -> Result<()> {
-    let sql = format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&view.cluster.tag));
-    let row = session.query_one(&sql, &[&view.row()]).await;
-    let mark: i64 = row.with_context(|| "could not read the marker")?.get(0);
-    if (view.side, mark) == (Side::New, 0) || labels::get(session, &key(kind, database)).await? == Some(mark)
-    {
-        return Ok(());
-    }
+    let Some(mark) = left_by(view, session, (kind, database)).await? else { return Ok(()) };
     if is_empty {
         return allow(session, kind, database, mark).await;
     }

@@ -94,6 +94,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                 @for one in status.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
                     p { strong { "Database " (one.name) ": " } (one.description) }
                 }
+                @for one in &status.only_copies { p { strong { "Only copy: " } (one.description) } }
                 @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) { p { strong { "To do: " } (prose(left)) } }
             }
             div {

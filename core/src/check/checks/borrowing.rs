@@ -9,7 +9,7 @@ use crate::fleet::stages;
 pub(super) const CHECK: Check = Check {
     name: "borrowing",
     methods: Method::ALL,
-    verifies: "The members to borrow are standbys, their agents control their Patroni, and commits keep the standbys that they require.",
+    verifies: "The members to borrow are standbys, their agents control their Patroni, and neither commits nor slots would wait for them.",
     why: "A borrowed member leaves the old cluster, and the new cluster gets its other standbys only after the switchover.",
     hint: "Review the stages with \"pgleap plan\", and take a backup first. To avoid a stage without a standby, borrow two of four members.",
     run,
@@ -57,6 +57,26 @@ fn obstacle(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str
         Some("") => {}
         Some(reason) => return Some((reason.to_owned(), "Prepare the host as docs/hosts.md describes.")),
     }
+    let (slot, permanent) =
+        (setting(old.server()?, "primary_slot_name"), &facts.patroni.as_ref()?.permanent_slot);
+    let mut lists =
+        view.old.iter().filter_map(|other| Some(setting(other.server()?, "synchronized_standby_slots")));
+    let lists_slot =
+        |list: &str| list.split(',').any(|one| one.trim().trim_matches('"').eq_ignore_ascii_case(slot));
+    if !slot.is_empty() && lists.any(lists_slot) {
+        return Some((
+            format!(
+                "synchronized_standby_slots lists \"{slot}\", so every failover slot would stall without {name}"
+            ),
+            "Remove it from the setting on every old node, and reload.",
+        ));
+    }
+    if !permanent.is_empty() {
+        return Some((
+            format!("permanent slot \"{permanent}\" would retain all WAL without {name}"),
+            "Remove it from \"slots\" with \"patronictl edit-config\".",
+        ));
+    }
     let seed = node.seed?.data_dir.as_ref()?;
     if !old.server()?.in_recovery {
         Some((format!("{name} is the primary"), "Borrow a standby, or run \"patronictl switchover\"."))
@@ -67,5 +87,39 @@ fn obstacle(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str
         ))
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::fleet::finding::Severity;
+
+    use crate::check::testing::{Case, healthy, of};
+
+    fn borrowing() -> Case {
+        let mut cluster = healthy().cluster;
+        let standby = cluster.old.nodes[1].clone();
+        cluster.new.nodes.truncate(1);
+        (cluster.new.nodes[0].host, cluster.new.nodes[0].borrow) = (standby.host, Some(standby.name));
+        let mut case = of(cluster).under_patroni();
+        case.patroni(1).removal_refused = Some(String::new());
+        case.set(1, "primary_slot_name", "db2");
+        case
+    }
+
+    fn errors(case: &Case) -> String {
+        let findings = case.findings("borrowing").into_iter();
+        findings.filter(|one| one.severity() == Severity::Error).map(|one| one.message).collect()
+    }
+
+    #[test]
+    fn slots_must_not_wait_for_a_member_that_leaves() {
+        let mut case = borrowing();
+        case.set(0, "synchronized_standby_slots", "db22");
+        assert_eq!(errors(&case), "");
+        case.patroni(1).permanent_slot = "db2".into();
+        assert!(errors(&case).contains("would retain all WAL"));
+        case.set(0, "synchronized_standby_slots", "db3, \"db2\"");
+        assert!(errors(&case).contains("every failover slot would stall"));
     }
 }

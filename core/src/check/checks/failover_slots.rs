@@ -51,7 +51,8 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(without_failover_slots("old"));
         } else {
             problems.extend(standbys.iter().filter_map(|(node, server)| standby(node, server, &cost)));
-            problems.extend(ahead(leader, server, &standbys, &cost));
+            // The slots would wait for a member that has left.
+            problems.extend(ahead(leader, server, &standbys, &cost).filter(|_| !view.cluster.borrows()));
         }
         problems.extend(new_trailing_slots(view, count, &cost));
     }

@@ -1,0 +1,136 @@
+//! Lists what only the subscriber has. Everything comes from its catalogs and slots, so no agent has to remember it.
+
+use pgleap_common::units::count;
+use pgleap_proto::agent::{OnlyCopiesQuery, OnlyCopy};
+use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
+use pgleap_proto::states::LossKind;
+use pgleap_proto::traffic::SideDatabase;
+
+use super::advance_idle;
+use super::handover::overwrite;
+use super::view::View;
+use crate::config::AgentConfig;
+use crate::error::{Result, StepError, WithContext};
+use crate::pg::ddl::{self, Installed};
+use crate::pg::sql::{self, Session, ident};
+use crate::pg::{large_objects, unlogged};
+
+/// Each database, whether it is an open template, and whether it has subscription `$1`.
+const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \
+    EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1) \
+    FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1";
+
+const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
+    UNION ALL SELECT FROM pg_largeobject_metadata)";
+
+/// The rows of table `ddl` for an open gap, and for tables that this cluster could not publish or that are known to
+/// differ (`report_unpublished` and `task_done`).
+const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' OR tag = 'RESYNC' AND outcome <> 'pending' AND facts ->> 'step' = 'comparing') \
+    OR tag = 'INSERT' AND outcome IS NULL";
+
+/// What cannot be inspected is part of the result, and hides nothing else.
+pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Result<Vec<OnlyCopy>> {
+    let view = &View::of(config, query.cluster.clone(), query.side)?;
+    let mut found = Vec::new();
+    if query.local_writes {
+        found.extend(
+            local_writes(view).await.unwrap_or_else(|error| uninspected(view, "the local writes", &error)),
+        );
+    }
+    if !query.catalogs {
+        return Ok(found);
+    }
+    let databases = sql::connect_any(view.node()).await?.query(DATABASES, &[&view.subscription()]).await;
+    for row in databases.with_context(|| "could not list databases")? {
+        let name: &str = row.get(0);
+        let copies = of_database(view, query, name, row.get(1), row.get(2)).await;
+        found.extend(
+            copies.unwrap_or_else(|error| uninspected(view, &format!("database \"{name}\""), &error)),
+        );
+    }
+    Ok(found)
+}
+
+fn uninspected(view: &View, what: &str, error: &StepError) -> Vec<OnlyCopy> {
+    let node = &view.node().name;
+    vec![
+        LossKind::Uninspected.of(node, format!("could not inspect {what} on node {node}: {}", error.message)),
+    ]
+}
+
+async fn local_writes(view: &View) -> Result<Vec<OnlyCopy>> {
+    let tables = advance_idle(&view.cluster, view.node(), view.side).await?.local_rows;
+    let copies = tables.iter().map(|one| {
+        let (rows, node) = (count(one.rows, "row", "rows"), &view.node().name);
+        let text =
+            format!("{rows} of table {} in database \"{}\", written on node {node}", one.table, one.database);
+        LossKind::LocalWrites.of(&one.database, text)
+    });
+    Ok(copies.collect())
+}
+
+async fn of_database(
+    view: &View,
+    query: &OnlyCopiesQuery,
+    name: &str,
+    is_template: bool,
+    subscribes: bool,
+) -> Result<Vec<OnlyCopy>> {
+    let is_published = query.publisher_databases.iter().any(|other| other == name);
+    let known = view.cluster.databases.iter().chain(&query.pending).find(|one| one.database == name);
+    if let Some(database) = known.filter(|_| is_published && subscribes) {
+        return left_behind(view, &sql::connect(view.node(), name).await?, database).await;
+    }
+    // An incomplete copy has the name of its slot.
+    let is_copy = query.pending.iter().any(|one| one.forward_slot == name)
+        || is_published && (query.is_clone || is_template && !has_data(view, name).await?);
+    let text = format!("database \"{name}\" on node {}, which is not replicated", view.node().name);
+    Ok(Vec::from_iter((!is_copy).then(|| LossKind::Database.of(name, text))))
+}
+
+async fn has_data(view: &View, database: &str) -> Result<bool> {
+    let row = sql::connect(view.node(), database).await?.query_one(HAS_DATA, &[]).await;
+    Ok(row.with_context(|| "could not list its tables")?.get(0))
+}
+
+async fn left_behind(view: &View, session: &Session, database: &SideDatabase) -> Result<Vec<OnlyCopy>> {
+    let (name, mut found) = (&database.database, Vec::new());
+    let place = format!("in database \"{name}\" on node {}", view.node().name);
+    let kinds = [
+        (LossKind::LargeObjects, LARGE_OBJECTS, large_objects::exist(session).await?),
+        (LossKind::UnloggedTables, UNLOGGED_TABLES, unlogged::list(session).await?.1 > 0),
+    ];
+    for (kind, key, exist) in kinds {
+        if exist && overwrite::left_by(view, session, (key, database)).await?.is_some() {
+            found.push(
+                kind.of(
+                    name,
+                    format!("the {} {place}, which a switchover left behind", key.replace('-', " ")),
+                ),
+            );
+        }
+    }
+    for slot in overwrite::unread_slots(view, session).await? {
+        found.push(
+            LossKind::Slot.of(&slot, format!("the unread changes of replication slot \"{slot}\" {place}")),
+        );
+    }
+    if ddl::installed(session, &view.cluster.tag).await? != Installed::Current {
+        return Ok(found);
+    }
+    let sql = format!(
+        "SELECT DISTINCT settings ->> 'table' FROM {}.ddl WHERE {UNSETTLED}",
+        ident(&view.cluster.tag)
+    );
+    for row in session.query(&sql, &[]).await.with_context(|| "could not list the tables that differ")? {
+        found.push(match row.get::<_, Option<&str>>(0) {
+            Some(table) => LossKind::Table.of(
+                &format!("{name}.{table}"),
+                format!("rows of table {table} {place}, which were not replicated"),
+            ),
+            None => LossKind::LostCommits
+                .of(name, format!("any rows {place} that the open gap in replication hides")),
+        });
+    }
+    Ok(found)
+}

@@ -1,0 +1,247 @@
+//! The gate for every command that deletes data on the subscriber. It collects the evidence; `pgleap_core::deletions`
+//! decides.
+
+use std::time::Duration;
+
+use pgleap_common::tls::Peer;
+use pgleap_core::deletions::{self, Extent, PREFIX, has_accepted_writes, may_have_own_rows, with_consent};
+use pgleap_core::plan::TrafficTopology;
+use pgleap_core::state::audit::{CONSENT, Note};
+use pgleap_core::state::{Command, Operation, Status as Lifecycle};
+use pgleap_proto::agent::{InspectRequest, OnlyCopiesQuery, OnlyCopy};
+use pgleap_proto::fleet::list_deletions_request::Command as Requested;
+use pgleap_proto::fleet::{ListDeletionsReply, ListDeletionsRequest};
+use pgleap_proto::states::LossKind;
+use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
+
+use super::Api;
+use super::error::{agent_too_old, find, invalid, precondition, refused};
+use super::traffic::finish_command;
+
+/// Longest wait for an agent that does not respond, and for one that searches the slots.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl Api {
+    pub(super) async fn show_deletions(
+        &self,
+        request: ListDeletionsRequest,
+    ) -> Result<ListDeletionsReply, Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let found = find(&state, subject(&request))?;
+        let operation = found.id.clone();
+        let command = match request.command {
+            Some(Requested::Finish(finish)) => finish_command(operation, &finish),
+            Some(Requested::Convert(convert)) => Command::ConvertMember { operation, node: convert.node },
+            Some(Requested::Cancel(_)) | None => Command::Cancel { operation },
+        };
+        let after = found.preview(&command).map_err(|rejection| precondition(rejection.diagnostic()))?;
+        let losses = Box::pin(self.losses(found, &after)).await;
+        Ok(ListDeletionsReply { operation: after.id.clone(), deletions: deletions::list(&after), losses })
+    }
+
+    /// Refuses a `cancel`, `finish` or `convert` unless all its losses are accepted.
+    pub(super) async fn check_deletions(
+        &self,
+        peer: &Peer,
+        (verb, accepted): (&str, &[String]),
+        (name, request_id): (&str, &str),
+        command: impl FnOnce(String) -> Command,
+    ) -> Result<(), Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        // The log answers a repeated request. Cancelling a rollout affects only operations that have not started.
+        if state.requests.get(request_id).is_some() || state.rollouts.contains_key(name) {
+            return Ok(());
+        }
+        let found = find(&state, name)?;
+        // Passing the command on would skip the gate if the state changed in between.
+        let after = found
+            .preview(&command(found.id.clone()))
+            .map_err(|rejection| precondition(rejection.diagnostic()))?;
+        let losses = Box::pin(self.losses(found, &after)).await;
+        if find(&self.raft.latest().state, name)?.traffic.count != found.traffic.count {
+            let error =
+                Diagnostic::new(Code::WrongOperationState, "writes were switched during the inspection");
+            return Err(precondition(error.with_hint("Run the command again.")));
+        }
+        self.require_consent(peer, found, (verb, accepted), losses).await
+    }
+
+    /// Refuses unless all losses are accepted, and records the consent.
+    pub(super) async fn require_consent(
+        &self,
+        peer: &Peer,
+        operation: &Operation,
+        (verb, accepted): (&str, &[String]),
+        losses: Vec<OnlyCopy>,
+    ) -> Result<(), Status> {
+        let cluster = &operation.plan.cluster;
+        if let Some(error) = deletions::refusal(verb, cluster, &losses, accepted) {
+            return Err(precondition(error));
+        }
+        for OnlyCopy { accept, description, .. } in losses {
+            let note = Note::new(
+                CONSENT,
+                cluster,
+                &operation.id,
+                format!("{verb} --accept {accept}: {description}"),
+            );
+            self.record(peer, note.shortened()).await?;
+        }
+        Ok(())
+    }
+
+    /// What is lost if the operation changes to the state `after`.
+    async fn losses(&self, operation: &Operation, after: &Operation) -> Vec<OnlyCopy> {
+        let Some(topology) = &operation.plan.traffic_topology() else { return Vec::new() };
+        let subscriber = topology.leader(operation.traffic.writer.other());
+        let mut losses = match deletions::extent(after) {
+            Extent::Nothing => Vec::new(),
+            // The primary has everything that its standby has.
+            Extent::Standby => {
+                let error = self.inspect_neighbors(subscriber, true, RESPONSE_TIMEOUT).await.err();
+                Vec::from_iter(error.map(|error| uninspected(&subscriber.what.name, &error)))
+            }
+            Extent::LocalWrites => self.local_writes(operation).await,
+            Extent::Cluster => self.all_only_copies(operation, topology).await,
+        };
+        if after.status == Lifecycle::Finishing && deletions::expects_standby(operation) {
+            let kept = topology.leader(operation.traffic.writer);
+            // `check_dependents` reports a primary that cannot be inspected.
+            if let Ok(Some(found)) = self.inspect_neighbors(kept, false, RESPONSE_TIMEOUT).await
+                && found.receivers.is_empty()
+            {
+                let text = format!(
+                    "the only current replica of node {}, which has no streaming standby",
+                    kept.what.name
+                );
+                losses.push(LossKind::Redundancy.of("", text));
+            }
+        }
+        losses.into_iter().map(with_consent).collect()
+    }
+
+    /// The rows that were written on the subscriber. It is fenced, so a failed search counts only after a sign of such rows.
+    pub(super) async fn local_writes(&self, operation: &Operation) -> Vec<OnlyCopy> {
+        let mut found =
+            self.only_copies(operation, OnlyCopiesQuery { local_writes: true, ..Default::default() }).await;
+        found.retain(|one| !is_uninspected(one) || may_have_own_rows(operation));
+        found
+    }
+
+    /// What switchovers have left on the subscriber, for the status. That reports unreachable nodes by itself.
+    pub(super) async fn left_behind(&self, operation: &Operation) -> Vec<OnlyCopy> {
+        if !has_accepted_writes(operation) {
+            return Vec::new();
+        }
+        let Ok(databases) = self.agents.list_databases(operation).await else { return Vec::new() };
+        let publisher_databases = databases.into_iter().map(|one| one.name).collect();
+        let query = OnlyCopiesQuery { catalogs: true, publisher_databases, ..Default::default() };
+        self.only_copies(operation, query).await.into_iter().filter(|one| !is_uninspected(one)).collect()
+    }
+
+    async fn all_only_copies(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
+        let (writer, has_written) = (operation.traffic.writer, has_accepted_writes(operation));
+        let [publisher, subscriber] = [writer, writer.other()].map(|side| &topology.leader(side).what.name);
+        let (publisher_databases, unlisted) = match self.agents.list_databases(operation).await {
+            Ok(databases) => (databases.into_iter().map(|one| one.name).collect(), None),
+            Err(error) => {
+                let planned = topology.cluster.databases.iter().map(|one| one.database.clone());
+                (planned.chain(["template1".to_owned()]).collect(), Some(error.message))
+            }
+        };
+        let query =
+            OnlyCopiesQuery { local_writes: true, catalogs: true, publisher_databases, ..Default::default() };
+        let mut found = self.only_copies(operation, query).await;
+        // Otherwise the log is the evidence that the subscriber is a mere copy.
+        found.retain(|one| !is_uninspected(one) || has_written || may_have_own_rows(operation));
+        if let Some(error) = unlisted {
+            let nodes = self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await;
+            let mut running = nodes.iter().filter_map(|(_, found)| found.as_ref().ok());
+            if !running.any(|found| found.as_ref().is_none_or(|found| found.receiver_name.is_empty())) {
+                let text = format!(
+                    "possibly all data, because no primary of the {writer} cluster responds: {error}"
+                );
+                found.push(LossKind::Uninspected.of(publisher, text));
+            }
+        }
+        if deletions::has_stopped_with(operation, Code::SubscriberAhead) {
+            let text =
+                format!("transactions on node {subscriber} that the {writer} cluster lost in a failover");
+            found.push(LossKind::LostCommits.of("", text));
+        }
+        if !has_written {
+            return found;
+        }
+        for blocker in self.row_blockers(operation, topology, &[], false).await {
+            let text = format!("the rows on node {subscriber} that differ in {}", blocker.items.join(", "));
+            found.push(LossKind::DifferingRows.of("", text));
+        }
+        match self.tables_of_subscriber(operation, topology).await {
+            Ok(tables) => found.extend(tables.iter().map(|table| {
+                let (name, database) = (&table.name, &table.database);
+                let text =
+                    format!("table {name} in database \"{database}\", which only node {subscriber} has");
+                LossKind::Table.of(&format!("{database}.{name}"), text)
+            })),
+            Err(failure) => found.push(uninspected(subscriber, &failure.error.message)),
+        }
+        found
+    }
+
+    async fn only_copies(&self, operation: &Operation, query: OnlyCopiesQuery) -> Vec<OnlyCopy> {
+        let Some(topology) = operation.plan.traffic_topology() else { return Vec::new() };
+        let (side, is_for_command) = (operation.traffic.writer.other(), query.local_writes);
+        let (at, only_copies) = (
+            topology.leader(side),
+            Some(OnlyCopiesQuery {
+                cluster: Some(topology.cluster.clone()),
+                side: side.message(),
+                is_clone: !has_accepted_writes(operation),
+                pending: operation.traffic.databases.in_progress().map(|one| one.database.clone()).collect(),
+                ..query
+            }),
+        );
+        let search = async {
+            // An agent may be restarting, but a lost host must not take as long as a search may.
+            if is_for_command {
+                let wait = !operation.abandoned.contains(&at.host);
+                self.inspect_host(at, InspectRequest::default(), wait, RESPONSE_TIMEOUT).await?;
+            }
+            let request = InspectRequest { only_copies, ..InspectRequest::default() };
+            let reply = self.inspect_host(at, request, false, SEARCH_TIMEOUT).await?;
+            reply.only_copies.ok_or_else(|| agent_too_old(&at.host).message)
+        };
+        let found =
+            search.await.map_or_else(|error| vec![uninspected(&at.what.name, &error)], |all| all.found);
+        found.into_iter().map(with_consent).collect()
+    }
+}
+
+fn uninspected(node: &str, error: &str) -> OnlyCopy {
+    LossKind::Uninspected
+        .of(node, format!("anything that only node {node} has, which could not be inspected: {error}"))
+}
+
+fn is_uninspected(copy: &OnlyCopy) -> bool {
+    copy.kind.parse() == Ok(LossKind::Uninspected)
+}
+
+/// The cluster or operation that a dry run names.
+pub(super) fn subject(request: &ListDeletionsRequest) -> &str {
+    match &request.command {
+        Some(Requested::Cancel(cancel)) => &cancel.name,
+        Some(Requested::Finish(finish)) => &finish.name,
+        Some(Requested::Convert(convert)) => &convert.name,
+        None => "",
+    }
+}
+
+/// Rejects values of `--accept` that are neither a loss nor one of `others`.
+pub(super) fn validate_accept(accepted: &[String], others: &[&str]) -> Result<(), Status> {
+    let is_invalid = |value: &&String| !value.starts_with(PREFIX) && !others.contains(&value.as_str());
+    let Some(value) = accepted.iter().find(is_invalid) else { return Ok(()) };
+    let error = Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{value}\" for --accept"));
+    Err(invalid(error.with_hint("Run the command without it. A refusal names the values that it needs.")))
+}

@@ -1,0 +1,195 @@
+//! Decides what a command deletes, and which losses need the operator's consent. `docs/deletions.md` has the rules.
+
+use std::collections::BTreeSet;
+
+use pgleap_proto::agent::OnlyCopy;
+use pgleap_proto::node::Node;
+use pgleap_proto::states::LossKind;
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::{Code, Diagnostic};
+use sha2::{Digest as _, Sha256};
+
+use crate::plan::{PlannedStep, Side};
+use crate::state::audit::shortened;
+use crate::state::{Operation, Status};
+
+/// The beginning of every value of `--accept` that consents to a loss.
+pub const PREFIX: &str = "loss:";
+
+/// The most losses that one refusal names.
+const MAX_NAMED: usize = 20;
+const MAX_DESCRIPTION_BYTES: usize = 400;
+
+/// After one of these, the subscriber may have rows of its own.
+const SIGNS_OF_OWN_ROWS: [Code; 5] = [
+    Code::LocalWrites,
+    Code::AttemptLocalWrites,
+    Code::FenceRestored,
+    Code::SubscriberSchedulerEnabled,
+    Code::SubscriberAhead,
+];
+
+/// What a command removes from the subscriber.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Extent {
+    /// Nothing, or nothing that could have data of its own.
+    Nothing,
+    /// One standby.
+    Standby,
+    /// The local writes, or the slots that are their only record.
+    LocalWrites,
+    /// Every node.
+    Cluster,
+}
+
+/// The extent of the `cancel`, `finish` or `convert` that leads to the state `after`.
+pub fn extent(after: &Operation) -> Extent {
+    match after.status {
+        // `cancel` has only aborted a switchover.
+        Status::Ready if after.plan.steps.iter().all(|step| !after.is_converting(step)) => Extent::Nothing,
+        Status::Ready => Extent::Standby,
+        Status::Cancelling if is_monitored(after) => Extent::Cluster,
+        Status::Finishing if retired_nodes(after).is_empty() => Extent::LocalWrites,
+        Status::Finishing => Extent::Cluster,
+        _ => Extent::Nothing,
+    }
+}
+
+/// Whether the new cluster has got the idle slots that record its local writes.
+fn is_monitored(operation: &Operation) -> bool {
+    let mut steps = operation.touched().filter_map(|(id, _)| operation.plan.step(id));
+    operation.traffic.count > 0 || steps.any(|step| matches!(step.action.kind, Some(Kind::KeepTraffic(_))))
+}
+
+/// Whether clients have ever been able to write to the present subscriber.
+pub fn has_accepted_writes(operation: &Operation) -> bool {
+    let reverted = operation.events.iter().filter(|event| event.kind == "decision-taken-back").count();
+    operation.traffic.count > reverted as u64
+}
+
+/// Whether the log has a sign that something other than replication has written to the subscriber.
+pub fn may_have_own_rows(operation: &Operation) -> bool {
+    let is_sign = |code: String| code.parse().is_ok_and(|code| SIGNS_OF_OWN_ROWS.contains(&code));
+    operation.events.iter().any(|event| is_sign(operation.events.code(event)))
+}
+
+/// Whether the operation has stopped with this error.
+pub fn has_stopped_with(operation: &Operation, code: Code) -> bool {
+    let Status::Stopped(stop) = &operation.status else { return false };
+    crate::codes::specific(crate::codes::Occasion::Operation, &stop.reason.diagnostic()) == Some(code)
+}
+
+/// Whether the cluster that accepts writes is meant to have a standby.
+pub fn expects_standby(operation: &Operation) -> bool {
+    let (plan, writer) = (&operation.plan, operation.traffic.writer);
+    let nodes = plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default();
+    nodes.iter().filter(|(side, _)| *side == writer).count() > 1
+        || writer == Side::New && plan.steps.iter().any(|step| step.conversion().is_some())
+}
+
+fn retired_nodes(after: &Operation) -> Vec<Node> {
+    let nodes = |step: &PlannedStep| match &step.action.kind {
+        Some(Kind::RemoveOld(remove)) => remove.old.clone(),
+        Some(Kind::ConvertMember(convert)) => Vec::from_iter(convert.member.clone()),
+        _ => Vec::new(),
+    };
+    after.to_retire().filter_map(|id| after.plan.step(id)).flat_map(nodes).collect()
+}
+
+/// What the `cancel`, `finish` or `convert` that leads to the state `after` deletes.
+pub fn list(after: &Operation) -> Vec<String> {
+    let (nodes, condition) = match after.status {
+        Status::Ready | Status::Finishing => (retired_nodes(after), ""),
+        Status::Cancelling => (new_nodes(after), ", if pgleap has created or converted it"),
+        _ => return Vec::new(),
+    };
+    let directory = |node: &Node| {
+        let Node { data_dir, name, host, .. } = node;
+        format!(
+            "data directory \"{data_dir}\" of node {name} on host {host}, with its files in tablespaces{condition}"
+        )
+    };
+    let objects = (after.status != Status::Ready).then(|| {
+        format!(
+            "the slots, publications, subscriptions and schemas whose names start with {}",
+            after.plan.tag
+        )
+    });
+    BTreeSet::from_iter(nodes.iter().map(directory)).into_iter().chain(objects).collect()
+}
+
+/// The seeds and new nodes on which a step has started.
+fn new_nodes(operation: &Operation) -> Vec<Node> {
+    let all = operation.plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default();
+    let is_new = |node: &Node| all.iter().any(|(side, at)| *side == Side::New && at.what.name == node.name);
+    let steps = operation.touched().filter_map(|(id, _)| operation.plan.step(id));
+    steps.filter_map(|step| step.node().filter(|node| is_new(node) || step.conversion().is_some())).collect()
+}
+
+/// Adds the value of `--accept`. It needs no quoting and has no comma, so an unusual name gets its digest instead.
+pub fn with_consent(copy: OnlyCopy) -> OnlyCopy {
+    let plain = copy.name.replace(|c: char| !c.is_ascii_alphanumeric() && !"_-.".contains(c), "");
+    let mut accept = format!("{PREFIX}{}", copy.kind);
+    if plain.trim_end_matches('.') != copy.name {
+        let digest =
+            Sha256::digest(&copy.name).iter().take(4).fold(0, |sum, byte| sum << 8 | u32::from(*byte));
+        accept += &format!(":{plain}@{digest:08x}");
+    } else if !plain.is_empty() {
+        accept += &format!(":{plain}");
+    }
+    OnlyCopy { accept, ..copy }
+}
+
+/// The error for the losses that are not accepted, if there are any. Its hint has no command that would lose them.
+pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[String]) -> Option<Diagnostic> {
+    let open = Vec::from_iter(losses.iter().filter(|loss| !accepted.contains(&loss.accept)));
+    let describe = |loss: &OnlyCopy| shortened(loss.description.clone(), MAX_DESCRIPTION_BYTES);
+    let message = format!("cannot {verb} without consent to a loss: {}", describe(open.first()?));
+    let lines = open
+        .iter()
+        .take(MAX_NAMED)
+        .map(|loss| format!("  {}   (--accept {})\n", describe(loss), loss.accept));
+    let more = (open.len() > MAX_NAMED).then(|| format!("  and {} more\n", open.len() - MAX_NAMED));
+    let hints = BTreeSet::from_iter(open.iter().map(|loss| match loss.kind.parse() {
+        Ok(LossKind::LocalWrites) => {
+            format!("To copy inserted rows to the publisher, run \"pgleap retry {cluster} --carry\".")
+        }
+        Ok(LossKind::Uninspected) => {
+            "Make sure that both primaries and their current agents are running.".to_owned()
+        }
+        Ok(LossKind::Redundancy) => "Give the primary a streaming standby first.".to_owned(),
+        _ => "Save the data that you need; see docs/deletions.md.".to_owned(),
+    }));
+    let error = Diagnostic::new(Code::OnlyCopy, message)
+        .with_detail(format!("Losses:\n{}Nothing was changed.", String::from_iter(lines.chain(more))));
+    Some(
+        hints
+            .into_iter()
+            .fold(error, Diagnostic::with_hint)
+            .with_hint("To consent to a loss, add the option beside it."),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn database(name: &str) -> OnlyCopy {
+        with_consent(LossKind::Database.of(name, format!("database {name}")))
+    }
+
+    #[test]
+    fn consent_covers_only_the_loss_that_it_names() {
+        let losses = ["tenant", "ten ant", "ten,ant", "tenant.", "☃", "$(x)"].map(database);
+        let values = losses.clone().map(|loss| loss.accept);
+        assert_eq!(values[0], "loss:database:tenant");
+        assert!(values.concat().chars().all(|c| c.is_ascii_alphanumeric() || "_-.:@".contains(c)));
+        assert_eq!(refusal("cancel", "c", &losses, &values), None);
+        for (at, loss) in losses.iter().enumerate() {
+            let mut others = values.clone();
+            others[at] = "new-databases".to_owned();
+            let error = refusal("cancel", "c", &losses, &others).unwrap();
+            assert!(error.detail.contains(&loss.accept) && !error.hint.contains("--accept"), "{error:?}");
+        }
+    }
+}
