@@ -130,7 +130,7 @@ impl Api {
         found
     }
 
-    /// What switchovers have left on the subscriber, for the status. That reports unreachable nodes by itself.
+    /// What switchovers have left on the subscriber, for the status. Failed inspections are omitted.
     pub(super) async fn left_behind(&self, operation: &Operation) -> Vec<OnlyCopy> {
         if !has_accepted_writes(operation) {
             return Vec::new();
