@@ -30,7 +30,7 @@ impl LeftDdl {
         }
         let notice = literal(NOTICE_PREFIX);
         let sql = format!(
-            "SELECT tag FROM {table} WHERE {IS_LEFT} AND tag <> '{COMPARE}' AND NOT starts_with(outcome, {notice}) \
+            "SELECT tag FROM {table} WHERE {IS_LEFT} AND (tag <> '{COMPARE}' OR facts ? 'blocks') AND NOT starts_with(outcome, {notice}) \
              AND (NOT $1 OR {IS_INCOMPLETE}) ORDER BY at LIMIT 1"
         );
         Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| context(database))?)))
@@ -47,6 +47,14 @@ impl LeftDdl {
     /// Refuses if there is such a statement.
     pub async fn refuse(&self, view: &View, database: &Database, accepted: bool) -> Result<()> {
         let Some(tag) = self.first(database, accepted).await? else { return Ok(()) };
+        if tag == COMPARE {
+            let (database, node) = (&database.facts.database, &view.node().name);
+            let message = format!(
+                "tables in database \"{database}\" were altered on node {node}, and are being compared"
+            );
+            return Err(StepError::new(Code::DdlNotReplicated, message)
+                .with_hint("Wait for the result, or pass \"--accept ddl\"."));
+        }
         let tag = match tag.as_str() {
             RESYNC => "a change of a table that is being resynchronized",
             GAP => "a transaction within a gap in replication",

@@ -11,13 +11,6 @@ BEGIN
     pg_catalog.set_config('pgleap.caller_settings', pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object({replayed_settings}))::pg_catalog.text, true);
 END $$;
 
--- Whether the statement is one of pgleap's own, belongs to an extension's script, or runs in a restored database.
-CREATE FUNCTION {schema}.is_internal(tag text) RETURNS boolean LANGUAGE sql AS $$
-  SELECT coalesce(current_setting('pgleap.local', true) = 'internal' OR {schema}.is_restored()
-    OR current_setting('pgleap.local', true) = 'on' AND current_setting('application_name') = 'pgleap'
-    OR tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION') AND {schema}.script_depth(0) > 0, false)
-$$;
-
 -- In replica mode, which restores often use, the row would be replayed on the publisher itself.
 CREATE FUNCTION {schema}.send(tag text, statement text, settings jsonb, facts jsonb, problem text, role name DEFAULT current_user) RETURNS void
 LANGUAGE plpgsql SET session_replication_role = origin AS $$
@@ -80,18 +73,19 @@ BEGIN
     PERFORM {schema}.watch_truncates();
   END IF;
   IF tag ~ ' (TABLE|TRIGGER)$' THEN
-    PERFORM {schema}.note_changed_triggers(relations, span, current_setting('pgleap.applying', true) IS NOT DISTINCT FROM 'on'
+    PERFORM {schema}.note_changed_triggers(relations, span, {schema}.is_replay()
       OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());
   END IF;
   IF tag = 'COMMENT' AND objects <> '[]' THEN facts := jsonb_build_object('comment', {schema}.changed_comment()); END IF;
-  IF current_setting('pgleap.applying', true) = 'on' THEN
+  IF {schema}.is_replay() THEN
     PERFORM {schema}.remember('replay', facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys'));
     RETURN;
   END IF;
   IF objects = '[]' AND dropped -> 'keys' = '{}' AND tag NOT IN ('ALTER DEFAULT PRIVILEGES', 'DROP OWNED')
     -- pg_repack logs the changes of a table while it copies it. There is nothing to copy on the subscriber.
     OR tag IN ('CREATE TRIGGER', 'DROP TRIGGER', 'ALTER TABLE') AND sources[1] ->> 'code' ~* '\mtrigger\s+(if\s+exists\s+)?repack_trigger\M' THEN RETURN; END IF;
-  IF current_setting('pgleap.local', true) = 'on' OR {schema}.is_subscriber() THEN
+  IF current_setting('pgleap.local', true) = 'on' AND ({schema}.policy() <> 'refuse' OR {schema}.is_privileged()) OR {schema}.is_subscriber() THEN
+    PERFORM {schema}.check_local(tag, sources, tables, dropped, rewrites);
     INSERT INTO {schema}.local_changes (key) SELECT key FROM (
       SELECT key FROM {schema}.describe_all(objects) WHERE coalesce({schema}.is_written(xmin, cmin, span),
         tag <> 'CREATE INDEX' AND (tag ^@ 'CREATE' OR sources[1] ->> 'outline' ~* '\m(OWNER|RENAME|SCHEMA|VALUE)\M'))
@@ -140,13 +134,13 @@ CREATE FUNCTION {schema}.after_ddl() RETURNS event_trigger LANGUAGE plpgsql SECU
 DECLARE
   role name := current_setting('pgleap.role');
   settings jsonb := current_setting('pgleap.caller_settings');
-  is_replay boolean := current_setting('pgleap.applying', true) IS NOT DISTINCT FROM 'on';
+  is_replay boolean := {schema}.is_replay();
   dropped jsonb;
   rewrites jsonb;
   context text;
   sources jsonb[] := '{}';
 BEGIN
-  IF {schema}.is_internal(TG_TAG) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
+  IF {schema}.is_internal(TG_TAG) OR {schema}.is_identity_change(role) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
   IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;
   END IF;
@@ -163,7 +157,7 @@ BEGIN
   EXCEPTION WHEN SQLSTATE 'PGLEA' OR transaction_rollback THEN
     RAISE;
   WHEN OTHERS THEN
-    IF is_replay THEN RAISE; END IF;
+    IF is_replay OR (current_setting('pgleap.local', true) = 'on' OR {schema}.is_subscriber()) AND NOT {schema}.is_privileged() THEN RAISE; END IF;
     -- The application's statement does not fail because it could not be recorded, but the subscriber learns of it.
     PERFORM {schema}.send(TG_TAG, sources[1] ->> 'statement', '{}', '{}', 'it could not be recorded: ' || SQLERRM, role)
     WHERE current_setting('pgleap.local', true) IS DISTINCT FROM 'on';
@@ -177,7 +171,7 @@ DECLARE
   context text;
   source jsonb;
 BEGIN
-  IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
+  IF {schema}.is_internal(TG_TAG) OR {schema}.is_identity_change(role) THEN RETURN; END IF;
   GET DIAGNOSTICS context = PG_CONTEXT;
   IF TG_TAG LIKE '% EXTENSION' THEN
     IF {schema}.script_depth(1) > 1 THEN RETURN; END IF;
@@ -191,7 +185,7 @@ BEGIN
     PERFORM {schema}.next_span();
   ELSIF TG_TAG IN ('GRANT', 'REVOKE') THEN
     PERFORM {schema}.next_span();
-  ELSIF current_setting('pgleap.applying', true) IS DISTINCT FROM 'on' THEN
+  ELSIF NOT {schema}.is_replay() THEN
     FOREACH source IN ARRAY {schema}.current_statements(TG_TAG, context, role, settings, false) LOOP
       IF TG_TAG = 'DROP OWNED' AND {schema}.policy() = 'carry' AND current_setting('pgleap.local', true) IS DISTINCT FROM 'on' THEN
         -- REASSIGN OWNED usually comes first.

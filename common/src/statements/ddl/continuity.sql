@@ -6,7 +6,7 @@
 -- The facts of the open gap, or NULL.
 CREATE FUNCTION {schema}.gap() RETURNS jsonb LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
 BEGIN
-  RETURN (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' ORDER BY facts ? 'checked' LIMIT 1);
+  RETURN (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' ORDER BY facts ? 'checked', facts ? 'is_skip', id LIMIT 1);
 END $$;
 
 -- Opens a gap, or starts its repair again. Copies that are in progress start again too.
@@ -14,9 +14,17 @@ CREATE FUNCTION {schema}.record_gap(reason text) RETURNS void LANGUAGE plpgsql {
 DECLARE token jsonb := jsonb_build_object('token', gen_random_uuid());
 BEGIN
   -- Waits for a concurrent `close_gap`.
-  UPDATE {schema}.ddl SET facts = facts - 'checked' || token WHERE outcome <> 'done' AND tag = 'GAP';
+  UPDATE {schema}.ddl SET facts = facts - 'checked' - 'is_skip' || token WHERE outcome <> 'done' AND tag = 'GAP';
   IF NOT FOUND THEN INSERT INTO {schema}.ddl (tag, settings, facts, outcome) VALUES ('GAP', '{}', jsonb_build_object('object', reason) || token, 'pending'); END IF;
   PERFORM {schema}.make_stale(relation) FROM {schema}.tasks() WHERE is_pending AND step IN ('stale', 'copying');
+END $$;
+
+-- The same for a gap in which the subscriber has only missed transactions, so that its repair loses nothing.
+CREATE FUNCTION {schema}.record_skip(reason text) RETURNS void LANGUAGE plpgsql {settings} AS $$
+DECLARE is_skip boolean := (SELECT bool_and(facts ? 'is_skip') FROM (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE) AS open);
+BEGIN
+  PERFORM {schema}.record_gap(reason);
+  UPDATE {schema}.ddl SET facts = facts || '{"is_skip": true}' WHERE outcome <> 'done' AND tag = 'GAP' AND coalesce(is_skip, facts ->> 'object' = reason);
 END $$;
 
 -- Has every table compared. Those that differ are resynchronized.
@@ -60,7 +68,9 @@ $$;
 
 -- The publisher counts its heartbeats, so a skipped or repeated one shows.
 CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
+DECLARE reason text := format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark);
 BEGIN
-  PERFORM {schema}.record_gap(format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark));
+  -- The heartbeats alone do not prove that the publisher has lost nothing.
+  IF NEW.mark > OLD.mark AND {schema}.gap() IS NOT NULL THEN PERFORM {schema}.record_skip(reason); ELSE PERFORM {schema}.record_gap(reason); END IF;
   RETURN NULL;
 END $$;

@@ -101,7 +101,7 @@ BEGIN
   IF NOT {schema}.is_subscriber() THEN RETURN; END IF;
   WITH sent AS (UPDATE {schema}.ddl SET outcome = 'done' WHERE tag = 'INSERT' AND outcome IS NULL RETURNING (facts ->> 'relation')::oid AS id)
   SELECT {schema}.unpublishable(ARRAY(SELECT id FROM sent EXCEPT SELECT relation FROM {schema}.tasks())) INTO tables;
-  PERFORM {schema}.set_task(t, 'RESYNC', 'comparing') FROM unnest(tables) AS t;
+  PERFORM {schema}.set_task(t, 'RESYNC', 'comparing', '{"was_unpublished": true}') FROM unnest(tables) AS t;
   PERFORM {schema}.fail_task(id, 'that would discard the changes that were not replicated before the last switchover; copy any that are needed to the publisher')
   FROM {schema}.tasks() WHERE relation = ANY (tables);
 END $$;

@@ -117,9 +117,9 @@ BEGIN
     of_table := {schema}.relation(outline -> 'name');
     IF (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = of_table) THEN RAISE '% is not a table on the subscriber; drop it there', of_table::regclass; END IF;
     -- The publisher's answer may have been lost in a failover, so it is asked again.
-    UPDATE {schema}.ddl d SET outcome = 'pending', facts = d.facts || '{"asked": false, "since": "0/0"}' FROM {schema}.tasks() AS t
+    UPDATE {schema}.ddl d SET outcome = 'pending', facts = d.facts - CASE t.step WHEN 'stale' THEN 'released' ELSE '' END || '{"asked": false, "since": "0/0"}' FROM {schema}.tasks() AS t
     WHERE is_asked AND d.id = t.id AND t.relation = of_table AND t.tag = 'RESYNC' AND (t.is_pending OR t.step = 'copying');
-    IF NOT FOUND THEN PERFORM {schema}.make_stale(of_table, outline - 'columns' - 'name' || CASE WHEN is_asked THEN '{"since": "0/0"}'::jsonb ELSE '{}' END); END IF;
+    IF NOT FOUND THEN PERFORM {schema}.make_stale(of_table, outline - 'columns' - 'name' || CASE WHEN is_asked THEN '{"since": "0/0", "released": null}'::jsonb ELSE '{}' END); END IF;
     PERFORM {schema}.add_columns(of_table, outline -> 'columns');
   END LOOP;
 END $$;
@@ -148,6 +148,7 @@ BEGIN
   IF {schema}.is_seeding() THEN PERFORM {copy}.after_replay(facts); END IF;
   PERFORM {schema}.set_task(id, 'COMPARE', 'comparing') FROM jsonb_array_elements(coalesce(facts -> 'empty', facts -> 'rewritten')) AS name, {schema}.relation(name) AS id
   WHERE id IS NOT NULL AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.relation = id.id AND t.tag = 'RESYNC');
+  PERFORM {schema}.compare_local(ARRAY(SELECT {schema}.relation(name) FROM jsonb_array_elements(facts -> 'converted') AS name), false) WHERE facts ? 'converted';
   IF NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step IN ('stale', 'copying')) THEN RETURN; END IF;
   PERFORM {schema}.make_stale(t.relation) FROM {schema}.tasks() AS t WHERE t.step = 'copying' AND {schema}.is_copying(t.relation)
     AND t.relation IN (SELECT l.relation FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode = 'AccessExclusiveLock');
@@ -170,6 +171,7 @@ DECLARE
   task record;
   tables jsonb := (SELECT jsonb_agg(d) FROM jsonb_array_elements(answer -> 'definitions') AS d WHERE d ->> 'kind' IN ('r', 'p'));
   ids oid[] := ARRAY(SELECT id FROM jsonb_array_elements(tables) AS d, {schema}.relation(d -> 'name') AS id WHERE id IS NOT NULL);
+  kept record;
   detail text;
 BEGIN
   SELECT * INTO task FROM {schema}.tasks() AS t WHERE t.is_pending AND t.facts -> 'token' = answer #> '{request,token}';
@@ -194,6 +196,16 @@ BEGIN
       RETURN;
     END IF;
     PERFORM {schema}.make_stale(t) FROM unnest(ids) AS t WHERE NOT {schema}.is_stale(t);
+    -- The agent has to save the rows first, unless it is too old for that. The publisher may name tables that it has not seen.
+    SELECT relation::regclass AS name, is_pending INTO kept FROM {schema}.tasks() WHERE answer -> 'request' ? 'releases' AND step = 'stale'
+      AND relation IN (SELECT unnest({schema}.with_descendants(t)) FROM unnest(ids) AS t)
+      AND facts ->> 'released' IS DISTINCT FROM (SELECT coalesce({schema}.gap() ->> 'token', '')) ORDER BY is_pending LIMIT 1;
+    IF NOT kept.is_pending THEN
+      RAISE 'the rows of % have not been saved', kept.name;
+    ELSIF FOUND THEN
+      PERFORM {schema}.set_task(task.relation, 'RESYNC', 'stale');
+      RETURN;
+    END IF;
     PERFORM {schema}.establish(answer -> 'definitions', true);
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
     IF {schema}.is_seeding() THEN
@@ -229,6 +241,23 @@ BEGIN
     WHERE relid = of_table AND datname = current_database() LIMIT 1), '');
 END $$;
 
+-- A replicated TRUNCATE skips the incomplete tables, and would then fail for their foreign keys. The definition that
+-- follows the copy restores them.
+CREATE FUNCTION {schema}.drop_foreign_keys() RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' SET lock_timeout = '100ms' SET session_replication_role = replica AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN SELECT conrelid, conname FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation JOIN pg_constraint ON conrelid = relation
+      WHERE step IN ('stale', 'copying') AND facts ->> 'released' IS NOT NULL AND relkind = 'r' AND contype = 'f' AND conparentid = 0 AND confrelid <> conrelid LIMIT 20 LOOP
+    BEGIN
+      EXECUTE format('LOCK TABLE ONLY %s NOWAIT', one.conrelid::regclass);
+      CONTINUE WHEN NOT {schema}.is_unusable(one.conrelid, '{}');
+      EXECUTE format('ALTER TABLE %s DROP CONSTRAINT IF EXISTS %I', one.conrelid::regclass, one.conname);
+    -- The next round tries again.
+    EXCEPTION WHEN lock_not_available THEN NULL;
+    END;
+  END LOOP;
+END $$;
+
 -- Keeps the copies going, and the apply worker with them.
 CREATE FUNCTION {schema}.supervise_copies() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE task record;
@@ -240,7 +269,7 @@ BEGIN
   PERFORM pg_terminate_backend(blocker) FROM pg_stat_subscription apply, unnest(pg_blocking_pids(apply.pid)) AS blocker
   WHERE subid = {schema}.subscription() AND relid IS NULL
     AND blocker IN (SELECT pid FROM pg_stat_subscription WHERE subid = apply.subid AND relid IS NOT NULL UNION ALL SELECT {schema}.loaders(NULL));
-  PERFORM {schema}.drop_unused_load_origins();
+  PERFORM {schema}.drop_unused_load_origins(), {schema}.drop_foreign_keys();
   FOR task IN SELECT t.*, r.srsubstate FROM {schema}.tasks() AS t JOIN pg_subscription_rel r ON r.srsubid = {schema}.subscription() AND r.srrelid = t.relation
       WHERE t.step = 'copying' AND r.srsubstate IN ('d', 'f') AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subid = r.srsubid AND relid = t.relation) LOOP
     IF task.srsubstate = 'f' THEN
@@ -319,7 +348,7 @@ END $$;
 CREATE FUNCTION {schema}.task_done(token text, differs boolean) RETURNS void LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
 DECLARE task record;
 BEGIN
-  SELECT id, tag, (facts ->> 'relation')::oid AS relation, facts ->> 'step' AS step INTO task FROM {schema}.ddl
+  SELECT id, tag, (facts ->> 'relation')::oid AS relation, facts ->> 'step' AS step, facts ? 'is_local' AS is_local INTO task FROM {schema}.ddl
   WHERE outcome <> 'done' AND outcome = 'pending' AND facts ->> 'token' = token FOR UPDATE;
   IF NOT FOUND THEN
     NULL;
@@ -327,7 +356,7 @@ BEGIN
     UPDATE {schema}.ddl SET facts = facts || '{"asked": true}' WHERE id = task.id;
   ELSIF differs AND task.tag = 'RESYNC' THEN
     PERFORM {schema}.fail_task(task.id, 'its rows differ after the copy');
-  ELSIF NOT differs OR {schema}.is_of_updated_extension(task.relation) OR NOT {schema}.resyncs_automatically() AND {schema}.gap() IS NULL THEN
+  ELSIF NOT differs OR {schema}.is_of_updated_extension(task.relation) OR (task.is_local OR NOT {schema}.resyncs_automatically()) AND {schema}.gap() IS NULL THEN
     -- The agent's record of a difference refuses a switchover.
     UPDATE {schema}.ddl SET outcome = 'done' WHERE id = task.id;
   ELSIF {schema}.resyncs_automatically() THEN

@@ -86,7 +86,7 @@ BEGIN
   BEGIN
     root := (SELECT oid FROM pg_class WHERE oid = {schema}.relation(request -> 'name') AND relkind IN ('r', 'p')
       AND {schema}.is_replicated(relnamespace::regnamespace::text));
-    IF root IS NULL THEN RAISE 'the publisher has no such table; drop it on the subscriber'; END IF;
+    IF root IS NULL THEN RAISE 'the publisher has no such table; on the subscriber, save its rows and then drop it'; END IF;
     EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', root::regclass);
     family := {schema}.logged({schema}.with_descendants(root));
     IF request ->> 'step' = 'stale' THEN
