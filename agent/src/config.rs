@@ -31,6 +31,9 @@ pub struct AgentConfig {
     /// Address on which the agent serves HAProxy's `agent-check`, if any.
     #[serde(default)]
     pub agent_check_listen: Option<SocketAddr>,
+    /// The largest table or database that is saved before it is replaced.
+    #[serde(default, deserialize_with = "size")]
+    pub max_saved_size: Option<u64>,
     /// `[[patroni]]`: how to reach a protected REST API of a Patroni, and how to start a Patroni that takes
     /// over a new node.
     #[serde(default)]
@@ -41,6 +44,10 @@ pub struct AgentConfig {
     /// `[[archive]]`: the WAL archives that the fleet file may name for a new cluster.
     #[serde(default)]
     pub archive: Vec<ArchiveConfig>,
+}
+
+fn size<'de, D: serde::Deserializer<'de>>(text: D) -> Result<Option<u64>, D::Error> {
+    pgleap_common::units::parse_size(&String::deserialize(text)?).map(Some).map_err(serde::de::Error::custom)
 }
 
 /// One `[[archive]]`. The server passes the command to a shell, so it must not come from a coordinator.

@@ -10,6 +10,7 @@ pub mod continuity;
 pub mod copy;
 pub mod databases;
 pub mod definitions;
+pub mod deletions;
 pub mod error;
 pub mod fence;
 pub mod globals;

@@ -102,6 +102,7 @@ Configuration (unknown keys are rejected):
   health_listen = \"10.0.0.1:8009\"     # HTTP /primary, /replica?lag=16MB&age=5s, /read-only, /health and /lag
                                       # for nodes whose traffic pgleap manages; with several: /NODE/replica
   agent_check_listen = \"10.0.0.1:8010\" # HAProxy's agent-check; with several nodes, agent-send \"NODE\\n\"
+  max_saved_size = \"10GB\"             # largest table or database to save before it is replaced
 
   [[hook]]                            # an application that switches its own connections: docs/hooks.md
   name = \"shop\"

@@ -117,7 +117,8 @@ impl Database {
             if now.is(state) || !is_ready && now.is(DatabaseState::Removing) && goal == Goal::Exclude {
                 return Ok(if out.json { out.value(&now) } else { out.line(&line) }?);
             }
-            if !is_ready || !now.state().is_some_and(DatabaseState::is_changing) {
+            let is_kept = now.error.as_ref().is_some_and(|error| error.is(Code::OnlyCopy));
+            if is_kept || !is_ready || !now.state().is_some_and(DatabaseState::is_changing) {
                 let error =
                     now.error.unwrap_or_else(|| Diagnostic::new(Code::DatabaseNotChanged, now.description));
                 return Err(error.context(format!("database \"{database}\"")).into());

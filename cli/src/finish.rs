@@ -91,7 +91,7 @@ impl Finish {
 }
 
 fn consent(value: &str) -> Result<String, &'static str> {
-    let is_valid = value == "dependents" || value.starts_with(pgleap_core::deletions::PREFIX);
+    let is_valid = value == "dependents" || value.starts_with(pgleap_proto::states::LossKind::PREFIX);
     is_valid.then(|| value.to_owned()).ok_or("expected \"dependents\", or a loss that the dry run names")
 }
 

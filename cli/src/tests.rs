@@ -263,6 +263,7 @@ async fn diff_fails_only_for_unreplicated_schema_changes() {
         };
         let object = ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() };
         vec![Definition {
+            is_resynchronized: false,
             object: Some(object),
             digest: number,
             plain_digest: number,

@@ -103,7 +103,11 @@ pub(super) async fn show(
                 spinner.set_message(text);
             }
             validate_event::Kind::Log(_) => {}
-            validate_event::Kind::Rows(output) => {
+            validate_event::Kind::Rows(mut output) => {
+                if interrupted.is(Code::ResyncContinues) {
+                    // They say where rows were saved, which is not part of the result.
+                    spinner.suspend(|| output.notes.drain(..).for_each(|note| out.notice(&note)));
+                }
                 is_different |= !output.differing.is_empty();
                 estimator.first = None;
                 if !out.json {

@@ -230,13 +230,14 @@ pub fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
         (Kind::Gap, Code::ReplicationGap, message, wait())
     } else if tag == REPAIRED {
         let message = format!("a gap in replication to {name} was repaired: {reason}");
-        (Kind::Hazard, Code::GapRepaired, message, "No action is needed.".to_owned())
+        let hint = "If the status lists saved data, search it for lost commits; see docs/deletions.md.";
+        (Kind::Hazard, Code::GapRepaired, message, hint.to_owned())
     } else if reason == LOST {
         let table = format!("{}.ddl", ident(schema));
         let message = format!("{what} reached {name}, but the {writer} cluster lost it in a failover");
         let hint = format!(
             "On {name}, in database \"{database}\", after {WRITABLE}: read the statement (SELECT statement FROM \
-             {table} WHERE id = '{id}'), undo it unless the {writer} cluster has run it again, and then run: \
+             {table} WHERE id = '{id}'), save any rows that depend on it, undo it unless the {writer} cluster has run it again, and then run: \
              UPDATE {table} SET outcome = 'done' WHERE id = '{id}';"
         );
         (Kind::Ddl, Code::DdlLostInFailover, message, hint)

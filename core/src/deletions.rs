@@ -7,14 +7,11 @@ use pgleap_proto::node::Node;
 use pgleap_proto::states::LossKind;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::{Code, Diagnostic};
-use sha2::{Digest as _, Sha256};
 
 use crate::plan::{PlannedStep, Side};
 use crate::state::audit::shortened;
-use crate::state::{Operation, Status};
-
-/// The beginning of every value of `--accept` that consents to a loss.
-pub const PREFIX: &str = "loss:";
+use crate::state::events::Event;
+use crate::state::{Operation, Status, StepState};
 
 /// The most losses that one refusal names.
 const MAX_NAMED: usize = 20;
@@ -43,12 +40,20 @@ pub enum Extent {
 }
 
 /// The extent of the `cancel`, `finish` or `convert` that leads to the state `after`.
-pub fn extent(after: &Operation) -> Extent {
+pub fn extent(before: &Operation, after: &Operation) -> Extent {
     match after.status {
         // `cancel` has only aborted a switchover.
         Status::Ready if after.plan.steps.iter().all(|step| !after.is_converting(step)) => Extent::Nothing,
         Status::Ready => Extent::Standby,
-        Status::Cancelling if is_monitored(after) => Extent::Cluster,
+        Status::Cancelling
+            if is_monitored(after)
+                || has_started(after, |kind| {
+                    matches!(kind, Kind::EnableSubscriptions(_) | Kind::CopyRows(_))
+                }) =>
+        {
+            Extent::Cluster
+        }
+        Status::Cancelling if has_stopped_with(before, Code::SubscriberAhead) => Extent::Cluster,
         Status::Finishing if retired_nodes(after).is_empty() => Extent::LocalWrites,
         Status::Finishing => Extent::Cluster,
         _ => Extent::Nothing,
@@ -56,9 +61,23 @@ pub fn extent(after: &Operation) -> Extent {
 }
 
 /// Whether the new cluster has got the idle slots that record its local writes.
-fn is_monitored(operation: &Operation) -> bool {
-    let mut steps = operation.touched().filter_map(|(id, _)| operation.plan.step(id));
-    operation.traffic.count > 0 || steps.any(|step| matches!(step.action.kind, Some(Kind::KeepTraffic(_))))
+pub fn is_monitored(operation: &Operation) -> bool {
+    operation.traffic.count > 0 || has_started(operation, |kind| matches!(kind, Kind::KeepTraffic(_)))
+}
+
+fn has_started(operation: &Operation, is_wanted: impl Fn(&Kind) -> bool) -> bool {
+    operation.touched().filter_map(|(id, _)| operation.plan.step(id)?.action.kind.as_ref()).any(is_wanted)
+}
+
+/// Whether the publisher has failed over, and the subscriber is ahead of it or has yet to check that.
+pub fn may_be_ahead(operation: &Operation) -> bool {
+    let is_unchecked = |step: &PlannedStep| {
+        matches!(&step.action.kind, Some(Kind::Subscribe(subscribe))
+            if subscribe.failover.as_ref().is_some_and(|failover| failover.subscribes && failover.fork_lsn != 0))
+            && operation.steps.get(&step.id).is_none_or(|record| record.state != StepState::Done)
+    };
+    has_stopped_with(operation, Code::SubscriberAhead)
+        || operation.is_upgrading() && operation.plan.steps.iter().any(is_unchecked)
 }
 
 /// Whether clients have ever been able to write to the present subscriber.
@@ -69,8 +88,24 @@ pub fn has_accepted_writes(operation: &Operation) -> bool {
 
 /// Whether the log has a sign that something other than replication has written to the subscriber.
 pub fn may_have_own_rows(operation: &Operation) -> bool {
-    let is_sign = |code: String| code.parse().is_ok_and(|code| SIGNS_OF_OWN_ROWS.contains(&code));
-    operation.events.iter().any(|event| is_sign(operation.events.code(event)))
+    operation.events.is_full() || operation.events.iter().any(|event| is_sign(operation, event))
+}
+
+fn is_sign(operation: &Operation, event: &Event) -> bool {
+    operation.events.code(event).parse().is_ok_and(|code| SIGNS_OF_OWN_ROWS.contains(&code))
+}
+
+/// Counts the switchovers, failovers and signs of local writes. While it stays the same, the subscriber gets nothing
+/// that the publisher lacks. `None`: events have been dropped.
+pub fn epoch(operation: &Operation) -> Option<u64> {
+    let events =
+        operation.events.iter().filter(|event| event.kind == "redirected" || is_sign(operation, event));
+    (!operation.events.is_full()).then(|| operation.traffic.count + events.count() as u64)
+}
+
+/// Whether either cluster has failed over.
+pub fn has_failed_over(operation: &Operation) -> bool {
+    operation.events.iter().any(|event| event.kind == "redirected")
 }
 
 /// Whether the operation has stopped with this error.
@@ -126,20 +161,6 @@ fn new_nodes(operation: &Operation) -> Vec<Node> {
     steps.filter_map(|step| step.node().filter(|node| is_new(node) || step.conversion().is_some())).collect()
 }
 
-/// Adds the value of `--accept`. It needs no quoting and has no comma, so an unusual name gets its digest instead.
-pub fn with_consent(copy: OnlyCopy) -> OnlyCopy {
-    let plain = copy.name.replace(|c: char| !c.is_ascii_alphanumeric() && !"_-.".contains(c), "");
-    let mut accept = format!("{PREFIX}{}", copy.kind);
-    if plain.trim_end_matches('.') != copy.name {
-        let digest =
-            Sha256::digest(&copy.name).iter().take(4).fold(0, |sum, byte| sum << 8 | u32::from(*byte));
-        accept += &format!(":{plain}@{digest:08x}");
-    } else if !plain.is_empty() {
-        accept += &format!(":{plain}");
-    }
-    OnlyCopy { accept, ..copy }
-}
-
 /// The error for the losses that are not accepted, if there are any. Its hint has no command that would lose them.
 pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[String]) -> Option<Diagnostic> {
     let open = Vec::from_iter(losses.iter().filter(|loss| !accepted.contains(&loss.accept)));
@@ -175,7 +196,7 @@ mod tests {
     use super::*;
 
     fn database(name: &str) -> OnlyCopy {
-        with_consent(LossKind::Database.of(name, format!("database {name}")))
+        LossKind::Database.of(name, format!("database {name}"))
     }
 
     #[test]

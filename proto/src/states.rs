@@ -4,6 +4,8 @@
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
+use sha2::{Digest as _, Sha256};
+
 use crate::Diagnostic;
 use crate::agent::OnlyCopy;
 use crate::fleet::{
@@ -90,13 +92,29 @@ states! {
         Uninspected = "uninspected",
         /// The only replica of the primary that stays.
         Redundancy = "redundancy",
+        /// Files with data that pgleap has replaced. No command deletes them.
+        Saved = "saved",
     }
 }
 
 impl LossKind {
+    /// The beginning of every value of `--accept` that consents to a loss.
+    pub const PREFIX: &str = "loss:";
+
+    /// The value of `--accept`. It needs no quoting and has no comma, so an unusual name also gets its digest.
+    pub fn consent(self, name: &str) -> String {
+        let plain = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"_-.".contains(c), "");
+        let accept = format!("{}{self}", LossKind::PREFIX);
+        if plain.trim_end_matches('.') != name {
+            let digest = Sha256::digest(name).iter().take(4).fold(0, |sum, byte| sum << 8 | u32::from(*byte));
+            return format!("{accept}:{plain}@{digest:08x}");
+        }
+        if plain.is_empty() { accept } else { format!("{accept}:{plain}") }
+    }
+
     /// Describes data of this kind.
     pub fn of(self, name: &str, description: String) -> OnlyCopy {
-        OnlyCopy { kind: self.into(), name: name.to_owned(), description, accept: String::new() }
+        OnlyCopy { kind: self.into(), name: name.to_owned(), description, accept: self.consent(name) }
     }
 }
 

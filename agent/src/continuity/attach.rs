@@ -17,7 +17,7 @@ use crate::error::{Code, Result, StepError, WithCode, WithContext, required};
 use crate::fence;
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
-use crate::pg::{ddl, unlogged_sequences};
+use crate::pg::{ddl, labels, unlogged_sequences};
 use crate::state::records;
 use crate::wait::Wait;
 
@@ -133,6 +133,9 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
         let database = Database::connect(request, slot).await?;
         database.check_direction(failover.subscribes).await?;
         databases.push(database);
+    }
+    if failover.subscribes && fork.is_some() && before.as_ref() != Some(&record) {
+        labels::distrust_sources(&sql::connect_any(node).await?).await?;
     }
     for database in databases.iter().filter(|_| before.as_ref() != Some(&record)) {
         if failover.subscribes {
@@ -272,7 +275,17 @@ impl<'a> Database<'a> {
         let [slot, trailing] = [main, slots.trailing].map(|slot| slot.map(|slot| Lsn(slot.confirmed)));
         let origin = self.subscription().await?.origin;
         let decision = decide(Positions { subscriber, origin, fork, slot, trailing });
-        if let Some(gap) = decision.gap {
+        let schema = schema_of(self.name);
+        if (decision.gap, subscriber) == (Some(Gap::NoSlot), Subscriber::Same)
+            && ddl::version(&self.session, schema).await? >= 5
+        {
+            self.execute(&format!(
+                "SELECT {}.record_skip({})",
+                ident(schema),
+                literal(&Gap::NoSlot.to_string())
+            ))
+            .await?;
+        } else if let Some(gap) = decision.gap {
             self.record_gap(&gap.to_string()).await?;
         }
         if self.has_streams {

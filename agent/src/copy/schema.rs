@@ -178,29 +178,8 @@ async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_d
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
     let files = [file()?, file()?, file()?];
     let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
-    program(node, "pg_dump")
-        .args([
-            "--schema-only",
-            "--format=custom",
-            "--no-subscriptions",
-            "--quote-all-identifiers",
-            "--encoding=UTF8",
-            "--no-sync",
-        ])
-        .args([
-            "--lock-wait-timeout=10s",
-            "-h",
-            &node.socket_dir,
-            "-p",
-            &node.port.to_string(),
-            "-U",
-            &node.superuser,
-            "-f",
-            &archive,
-        ])
-        // As an argument, a name could be a connection string. The owner controls the database's settings.
-        .env("PGDATABASE", database)
-        .env("PGOPTIONS", "-c standard_conforming_strings=on -c role=none")
+    crate::pg::pg_dump(node, database)
+        .args(["--schema-only", "--encoding=UTF8", "--no-sync", "--lock-wait-timeout=10s", "-f", &archive])
         .run()
         .await?;
     let entries = program(node, "pg_restore").args(["--list", &archive]).run().await?.stdout;

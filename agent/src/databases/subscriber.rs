@@ -8,13 +8,15 @@ use pgleap_proto::traffic::SchemaRequest;
 
 use super::{Database, refusal};
 use crate::copy::schema;
+use crate::deletions::{Data, Evidence, Gate};
 use crate::error::{Result, WithContext, required};
 use crate::globals::Problem;
 use crate::monitor::{self, resync};
 use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::{ddl, slots, subscriptions};
-use crate::resync::Resync;
+use crate::pg::{ddl, labels, slots, subscriptions};
+use crate::resync::{Resync, gap};
 use crate::switchover::handover::Link;
+use crate::switchover::unmonitored_writes;
 use crate::validate::record;
 use crate::validate::request::Compare;
 use crate::wait::Wait;
@@ -55,6 +57,7 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     };
     let dump = link.reply(link.client().schema(request).await)?.into_inner();
     merge_roles(database).await?;
+    labels::put(server, &epoch_key(database), &database.request.epoch.unwrap_or_default()).await?;
     {
         // The fence is complete only while every database is read-only.
         let _held = fence::hold(view.node()).await;
@@ -72,6 +75,11 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     let session = sql::connect(view.node(), name).await?;
     let tasks = format!("SELECT {schema}.resync($1::text::jsonb, true), {schema}.compare_all()");
     session.execute(&tasks, &[&dump.outlines]).await.with_context(|| database.context())?;
+    // Extensions may have filled their tables.
+    let release = format!(
+        "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object('released', '') WHERE tag = 'RESYNC'"
+    );
+    database.execute(&session, &release).await?;
     ddl::mute_triggers(&session, &view.cluster.tag, true).await?;
     ddl::maintain(&session, &view.cluster.tag, false).await?;
     continuity::begin_one(cx, view.node(), &database.upstream.slot)
@@ -177,17 +185,49 @@ fn rename(from: &str, to: &str) -> String {
     format!("ALTER DATABASE {} RENAME TO {}", ident(from), ident(to))
 }
 
+/// The label with the epoch in which the copy was created. The databases of the start have none.
+fn epoch_key(database: &Database<'_>) -> String {
+    format!("epoch {}", temporary_name(database))
+}
+
+/// Takes the copy through the gate. One that cannot be saved stays, and admits only superusers.
+async fn release(database: &Database<'_>, server: &Session) -> Result<()> {
+    let (Database { cx, view, request, .. }, name) = (database, temporary_name(database));
+    let created = labels::get(server, &epoch_key(database)).await?.unwrap_or(0);
+    let is_copy =
+        request.epoch == Some(created) && !gap::is_open(view.node(), name, view.subscription()).await?;
+    if !is_copy {
+        database.execute(server, &format!("ALTER DATABASE {} CONNECTION LIMIT 0", ident(name))).await?;
+    }
+    let (gate, data) = (Gate::new(&cx.config, &cx.operation), Data::Database(database.name()));
+    gate.pass((view.node(), name), data, is_copy.then_some(Evidence::Replicated)).await.map(drop).map_err(
+        |error| {
+            error
+                .with_detail(format!("It is kept as database \"{name}\" on node {}.", view.node().name))
+                .with_hint("Remove the cause, or save that database with pg_dump and then drop it there, after SET default_transaction_read_only = off.")
+        },
+    )
+}
+
 pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<()> {
     let (Database { cx, view, .. }, name) = (database, temporary_name(database));
     if let Some(copy) = find(database, server).await? {
         record::forget_database(&cx.config.state_dir, &cx.operation, &copy)?;
     }
     set_aside(database, server).await?;
+    // The slot is the only record of local writes.
+    if !unmonitored_writes(view, database.slots).await.is_ok_and(|rows| rows.is_empty()) {
+        labels::put(server, &epoch_key(database), &u64::MAX).await?;
+    }
     database.drop_slots(server).await?;
+    // The gate cannot read a closed database.
+    let open = "UPDATE pg_database SET datallowconn = true WHERE datname::text = $1 AND NOT datallowconn";
+    server.execute(open, &[&name]).await.with_context(|| database.context())?;
     for name in sql::existing(view.node(), &[name.to_owned()]).await? {
         subscriptions::drop_without_slot(&sql::connect(view.node(), &name).await?, view.subscription())
             .await?;
         database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(&name))).await?;
+        Box::pin(release(database, server)).await?;
     }
     let force = if server.version().has(Feature::ForcedDrop) {
         "WITH (FORCE)"

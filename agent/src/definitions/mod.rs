@@ -11,6 +11,7 @@ mod kept;
 mod plain;
 mod queries;
 mod recent;
+mod resynchronized;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -195,13 +196,18 @@ pub async fn answer(
     };
     let wanted: HashSet<Object> = request.objects.into_iter().map(Object::from).collect();
     let databases: HashSet<String> = request.databases.into_iter().chain([String::new()]).collect();
+    let resynchronized = match state {
+        State::Now => resynchronized::among(node, &wanted).await?,
+        _ => HashSet::new(),
+    };
     let mut replies = vec![DefinitionsReply::default()];
     let mut size = 0;
     for (object, parts) in all {
         if !databases.contains(&object.database) || !(wanted.is_empty() || wanted.contains(&object)) {
             continue;
         }
-        let definition = define(object, parts, !wanted.is_empty());
+        let is_resynchronized = resynchronized.contains(&object);
+        let definition = Definition { is_resynchronized, ..define(object, parts, !wanted.is_empty()) };
         size += definition.encoded_len();
         if size > REPLY_BYTES {
             size = definition.encoded_len();
@@ -250,6 +256,7 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
         plain_digest: of_all(|part| plain::plain(&part.aspect, &part.text)),
         normal_digest: of_all(Part::normal),
         parts: shown,
+        is_resynchronized: false,
     }
 }
 

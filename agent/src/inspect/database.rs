@@ -13,7 +13,8 @@ use super::refusals;
 use crate::error::{Result, WithContext};
 use crate::pg::extensions::content_of_extensions;
 use crate::pg::hazards::{
-    FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
+    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED,
+    UNQUALIFIED_FUNCTIONS,
 };
 use crate::pg::sql::Session;
 use crate::pg::{collations, large_objects, neighbors, unlogged};
@@ -94,6 +95,8 @@ pub(super) async fn fill(node: &dyn super::Connect, facts: &mut DatabaseFacts) -
     facts.generated_identity = names(&session, GENERATED_IDENTITY).await?;
     facts.refused_columns = names(&session, REFUSED_COLUMNS).await?;
     facts.replica_triggers = names(&session, REPLICA_TRIGGERS).await?;
+    facts.applied_functions = names(&session, APPLIED_FUNCTIONS).await?;
+    facts.code_authors = names(&session, CODE_AUTHORS).await?;
     facts.foreign_attribute_options = names(&session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(&session, super::writes::SLOW_TABLES).await?;
     facts.event_triggers = names(&session, EVENT_TRIGGERS).await?;

@@ -52,6 +52,7 @@ mod tests {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            max_saved_size: None,
             programs: Vec::new(),
         };
         let deep = root.path().join("a/b/c");

@@ -8,6 +8,7 @@ use pgleap_common::tls::TlsIdentity;
 use tokio::time::{Instant, sleep};
 
 use super::nodes::MonitoredNode;
+use crate::config::AgentConfig;
 use crate::error::redact::redacted;
 use crate::error::{Result, StepError, required};
 use crate::fence::pause_window;
@@ -67,14 +68,14 @@ fn home(monitored: &MonitoredNode) -> Option<&str> {
     globals::home(monitored.record.cluster.as_ref()?.databases.iter().map(|one| one.database.as_str()))
 }
 
-pub(super) async fn prepare(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
+pub(super) async fn prepare(monitored: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
     let mut consumers = Notice::new("logical consumers cannot be taken over");
     let mut copies = Notice::new("large objects or unlogged tables are outdated");
     let (mut next_copy, mut previous_lsn) = (Instant::now(), 0);
     loop {
         sleep(CONSUMER_INTERVAL).await;
         // The sampler reports a server or an agent that is down.
-        let Ok(Some(background)) = as_subscriber(&monitored, &tls).await else {
+        let Ok(Some(background)) = as_subscriber(&monitored, &config, &tls).await else {
             consumers.record(&monitored, Ok(()));
             copies.record(&monitored, Ok(()));
             (next_copy, previous_lsn) = (Instant::now(), 0);
@@ -101,14 +102,18 @@ pub(super) async fn prepare(monitored: Arc<MonitoredNode>, tls: TlsIdentity) {
 }
 
 /// `None` on the publisher, and during a switchover.
-async fn as_subscriber(monitored: &MonitoredNode, tls: &TlsIdentity) -> Result<Option<Background>> {
+async fn as_subscriber(
+    monitored: &MonitoredNode,
+    config: &AgentConfig,
+    tls: &TlsIdentity,
+) -> Result<Option<Background>> {
     let (node, cluster) =
         (required(&monitored.record.node, "node")?, required(&monitored.record.cluster, "cluster")?);
     let Some(home) = home(monitored).filter(|_| !pause_window::is_active(node)) else { return Ok(None) };
     if !globals::subscribes(&*shared::session(node, home).await?, cluster, monitored.side).await? {
         return Ok(None);
     }
-    Background::connect(cluster, monitored.record.side(), tls).await.map(Some)
+    Background::connect(config, cluster, monitored.record.side(), tls).await.map(Some)
 }
 
 async fn copy(monitored: &MonitoredNode, background: &Background) -> Result<()> {

@@ -320,7 +320,7 @@ impl NodeMonitors {
             spawn(token, globals::watch(node(), config(), tls()));
             spawn(token, ddl_upkeep::watch(node(), config(), tls()));
             spawn(token, counters::watch(node(), tls()));
-            spawn(token, handover::prepare(node(), tls()));
+            spawn(token, handover::prepare(node(), config(), tls()));
             spawn(token, resync::watch(node(), config(), tls()));
             spawn(token, gaps::watch(node(), config(), tls()));
             spawn(token, own_slots::watch(node(), config()));

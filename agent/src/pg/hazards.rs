@@ -214,3 +214,24 @@ WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') ORDER BY 1";
 const MUTED_TRIGGERS: &str = "\
 SELECT format('%s.%I', t.tgrelid::regclass, t.tgname) FROM pg_catalog.pg_seclabel l
 JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHERE l.provider = 'pgleap' ORDER BY 1";
+
+/// Ordinary roles' functions that constraints, indexes, partition keys, generated columns or replica triggers call.
+/// Before version 16, an apply worker runs them as superuser.
+pub const APPLIED_FUNCTIONS: &str = "\
+SELECT DISTINCT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
+LEFT JOIN pg_catalog.pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
+JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid ELSE oprcode::oid END
+JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
+WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
+  OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
+    UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
+    WHERE a.attgenerated <> '') ORDER BY 1";
+
+/// The ordinary roles that own a table or can create one, and can therefore add such code.
+pub const CODE_AUTHORS: &str = "\
+SELECT DISTINCT coalesce(quote_ident(rolname), 'PUBLIC') FROM (
+  SELECT relowner FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p') AND relpersistence <> 't'
+  UNION SELECT grantee FROM (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_catalog.pg_namespace
+    UNION ALL SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_catalog.pg_database WHERE datname = current_database()) AS o(acl),
+    aclexplode(acl) WHERE privilege_type = 'CREATE') AS found(id)
+LEFT JOIN pg_catalog.pg_roles r ON r.oid = id WHERE id = 0 OR NOT rolsuper AND rolname <> 'pg_database_owner' ORDER BY 1";

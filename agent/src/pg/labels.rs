@@ -31,6 +31,15 @@ pub async fn put(session: &Session, key: &str, value: &impl Serialize) -> Result
     session.fetch(sql, &[&key, &json]).await.map(drop).with_context(context)
 }
 
+/// The keys of the records that name the node from which large objects or unlogged tables were last copied.
+pub const SOURCE: &str = "source of";
+
+/// Makes these records match no node, because even the same one may have been rewound meanwhile.
+pub async fn distrust_sources(session: &Session) -> Result<()> {
+    let sql = "UPDATE pg_shseclabel SET label = '\"\"' WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
+    session.fetch(sql, &[&SOURCE]).await.map(drop).with_context(|| "could not record the failover")
+}
+
 /// Removes the records whose keys start with this.
 pub async fn remove(session: &Session, prefix: &str) -> Result<()> {
     let sql = "DELETE FROM pg_shseclabel WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";

@@ -147,6 +147,10 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
                 .with_code(Code::ServerDown)
                 .with_detail("The server is not running.")
                 .with_hint("Start the server, then retry.")
+        } else if error.has_sqlstate(&tokio_postgres::error::SqlState::UNDEFINED_DATABASE) {
+            error.with_code(Code::ConnectionFailed).with_hint(
+                "If it was dropped, or lost in a failover, run \"pgleap database exclude\" for it, then retry.",
+            )
         } else {
             error.with_code(Code::ConnectionFailed)
         }

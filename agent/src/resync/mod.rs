@@ -5,10 +5,11 @@
 pub mod gap;
 mod load;
 pub mod publisher;
+mod release;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pgleap_common::statements::schema_of;
 use pgleap_proto::agent::ResyncRequest;
@@ -42,16 +43,19 @@ struct Outline {
 
 impl Resync<'_> {
     /// Resynchronizes the tables that `params.tables` names, or continues with that, and compares them. A
-    /// pattern that matches no table fails before anything changes.
-    pub async fn run(&self) -> Result<ValidatedOutput> {
-        let (named, databases) = (self.begin().await?, self.connect().await?);
+    /// pattern that matches no table fails before anything changes. Tables whose loss is `accepted` are not saved.
+    pub async fn run(&self, accepted: &[String]) -> Result<ValidatedOutput> {
+        let started = SystemTime::now();
+        let (named, databases) = (self.begin(accepted).await?, self.connect().await?);
         let is_named = |task: &Task| named.contains(&(task.database.clone(), task.table.clone()));
         let copied = self.copy(&databases, is_named).await?;
-        self.compare(&databases, copied, true).await
+        let mut output = self.compare(&databases, copied, true).await?;
+        output.notes.extend(self.gate().saved(started)?.map(|saved| saved.description));
+        Ok(output)
     }
 
     /// Creates the tasks for the tables that `params.tables` names. Returns the database and name of each.
-    pub async fn begin(&self) -> Result<BTreeSet<(String, String)>> {
+    pub async fn begin(&self, accepted: &[String]) -> Result<BTreeSet<(String, String)>> {
         let databases = self.connect().await?;
         if databases.len() < self.params.slots.len() {
             return Err(StepError::new(
@@ -81,8 +85,15 @@ impl Resync<'_> {
                 .with_hint("Use schema.table or table, with * as a wildcard."));
             }
         }
+        for (tasks, outlines) in &found {
+            self.check_sizes(tasks, outlines, accepted).await?;
+        }
         for (tasks, outlines) in found {
+            // The monitor must not see a task without its consent.
+            tasks.query("BEGIN", &[]).await?;
             tasks.begin(&outlines).await?;
+            self.release(tasks, Some(accepted)).await?;
+            tasks.query("COMMIT", &[]).await?;
         }
         Ok(named)
     }
@@ -130,6 +141,7 @@ impl Resync<'_> {
 
     /// Makes the calls that are due in one database, and returns its tasks.
     async fn round(&self, tasks: &Tasks) -> Result<Vec<Task>> {
+        self.release(tasks, None).await?;
         let mut due = tasks.due().await?;
         for task in &mut due {
             let call = match &task.action {

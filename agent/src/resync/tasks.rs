@@ -41,7 +41,7 @@ impl Task {
 }
 
 pub(super) struct Tasks {
-    session: Session,
+    pub session: Session,
     /// Quoted.
     schema: String,
     pub database: String,
@@ -63,7 +63,8 @@ impl Tasks {
 
     pub async fn due(&self) -> Result<Vec<Task>> {
         let sql = format!(
-            "SELECT token, of_table, action, coalesce(argument, '') FROM {}.due_tasks()",
+            "SELECT token, of_table, action, CASE action WHEN 'ask' THEN (argument::jsonb || jsonb_build_object('releases', true))::text \
+             ELSE coalesce(argument, '') END FROM {}.due_tasks()",
             self.schema
         );
         let rows = self.session.query(&sql, &[]).await.with_context(|| self.context())?;
@@ -112,6 +113,18 @@ impl Tasks {
     pub async fn select<T: FromSqlOwned>(&self, call: &str, arguments: &[&(dyn ToSql + Sync)]) -> Result<T> {
         let sql = format!("SELECT {}.{call}", self.schema);
         Ok(self.session.query_one(&sql, arguments).await.with_context(|| self.context())?.get(0))
+    }
+
+    /// Runs a statement in which `{schema}` stands for the operation's schema.
+    pub async fn query(
+        &self,
+        sql: &str,
+        arguments: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<tokio_postgres::Row>> {
+        self.session
+            .query(&sql.replace("{schema}", &self.schema), arguments)
+            .await
+            .with_context(|| self.context())
     }
 
     /// Passes JSON to one of the operation's functions.

@@ -46,7 +46,7 @@ async fn compare(
     host: &Host,
     tls: &TlsIdentity,
     report: &Reporter,
-    CompareRequest { operation, what }: &CompareRequest,
+    CompareRequest { operation, what, accepted }: &CompareRequest,
 ) -> Result<output::Kind> {
     let compare = Compare { config: &host.config, tls, operation, report };
     let work = async {
@@ -61,10 +61,15 @@ async fn compare(
                     &required(&params.node, "node")?.name,
                 )?;
                 if let Some(record) = record.filter(|_| has_all_tables) {
-                    Background::connect(required(&record.cluster, "cluster")?, record.side(), tls)
-                        .await?
-                        .compare(&mut output)
-                        .await?;
+                    Background::connect(
+                        &host.config,
+                        required(&record.cluster, "cluster")?,
+                        record.side(),
+                        tls,
+                    )
+                    .await?
+                    .compare(&mut output)
+                    .await?;
                 } else if has_all_tables {
                     output.notes.push(
                         "large objects and unlogged tables: not compared before the operation is ready"
@@ -73,7 +78,7 @@ async fn compare(
                 }
                 Ok(rows(output))
             }
-            Some(What::Resync(params)) => Resync { compare, params }.run().await.map(rows),
+            Some(What::Resync(params)) => Resync { compare, params }.run(accepted).await.map(rows),
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }

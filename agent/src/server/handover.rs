@@ -17,8 +17,8 @@ use tonic::{Request, Response, Status};
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
-use crate::error::{StepError, WithContext};
-use crate::pg::sql::Session;
+use crate::error::{Code, StepError, WithContext};
+use crate::pg::sql::{self, Session};
 use crate::pg::{large_objects, neighbors, shared, unlogged};
 use crate::validate::sessions::{Lease, lease};
 
@@ -79,10 +79,12 @@ impl HandoverSource for HandoverService {
         &self,
         request: Request<SourceRequest>,
     ) -> Result<Response<LargeObjectVersionsReply>, Status> {
-        if !large_objects::exist(&*self.shared(&request, "list large objects").await?)
-            .await
-            .map_err(failed)?
-        {
+        let shared = self.shared(&request, "list large objects").await?;
+        // A former primary that was rewound may lack objects, which the caller would then remove.
+        if sql::in_recovery(&shared).await.map_err(failed)? {
+            return Err(failed(StepError::new(Code::NodeIsStandby, "it has become a standby")));
+        }
+        if !large_objects::exist(&shared).await.map_err(failed)? {
             return Ok(Response::new(LargeObjectVersionsReply::default()));
         }
         let session = self.session(agent(&request, "list large objects")?, request.into_inner()).await?;

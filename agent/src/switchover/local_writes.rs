@@ -11,14 +11,15 @@
 use futures::future::try_join_all;
 use pgleap_common::units;
 use pgleap_proto::Lsn;
-use pgleap_proto::traffic::StrayRows;
+use pgleap_proto::traffic::{SideDatabase, StrayRows};
 
-use super::sessions::{Database, Sessions};
+use super::sessions::{Database, Sessions, make_durable};
 use super::slots;
 use super::view::View;
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg;
 use crate::pg::ddl::{self, Installed};
-use crate::pg::sql::ident;
+use crate::pg::sql::{self, ident};
 
 /// Where the operator reads what to do with such rows.
 pub(super) const RUNBOOK_SECTION: &str = "docs/runbook.md, Local writes on the subscriber";
@@ -92,6 +93,16 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
         confirmed_lsn: from.0,
     };
     Ok(rows.iter().map(local_writes).collect())
+}
+
+/// The local writes in a database that is not monitored. A copy has no slot until it is complete.
+pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Result<Vec<StrayRows>> {
+    let slot = pg::slots::find(&sql::connect_any(view.node()).await?, view.own_slot(facts)).await?;
+    let Some(slot) = slot.filter(|slot| slot.confirmed.is_valid()) else { return Ok(Vec::new()) };
+    // Either cluster's database may have been renamed.
+    let database =
+        Database { facts: facts.clone(), session: sql::connect(view.node(), &slot.database).await? };
+    count(view, &database, slot.confirmed, make_durable(&database.session, "position").await?).await
 }
 
 /// Has the server plan the count. With a limit of no rows, it reads no slot.

@@ -6,18 +6,19 @@ use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
 use pgleap_proto::states::LossKind;
 use pgleap_proto::traffic::SideDatabase;
 
-use super::advance_idle;
 use super::handover::overwrite;
 use super::view::View;
+use super::{advance_idle, unmonitored_writes};
 use crate::config::AgentConfig;
-use crate::error::{Result, StepError, WithContext};
+use crate::deletions::Gate;
+use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{large_objects, unlogged};
 
-/// Each database, whether it is an open template, and whether it has subscription `$1`.
+/// Each database, whether it is an open template, whether it has subscription `$1`, and whether the gate keeps it.
 const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \
-    EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1) \
+    EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1), datconnlimit = 0 \
     FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1";
 
 const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
@@ -25,16 +26,23 @@ const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 A
 
 /// The rows of table `ddl` for an open gap, and for tables that this cluster could not publish or that are known to
 /// differ (`report_unpublished` and `task_done`).
-const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' OR tag = 'RESYNC' AND outcome <> 'pending' AND facts ->> 'step' = 'comparing') \
+const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' AND NOT facts ? 'is_skip' OR tag = 'RESYNC' AND outcome <> 'pending' \
+      AND (facts ->> 'step' = 'comparing' OR (facts ->> 'since' = '0/0' OR facts ? 'was_unpublished') AND facts ->> 'released' IS NULL)) \
     OR tag = 'INSERT' AND outcome IS NULL";
 
 /// What cannot be inspected is part of the result, and hides nothing else.
 pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Result<Vec<OnlyCopy>> {
+    if query.saved {
+        let gate = Gate::new(config, &required(&query.cluster, "cluster")?.operation);
+        return gate.saved(std::time::UNIX_EPOCH).map(Vec::from_iter);
+    }
     let view = &View::of(config, query.cluster.clone(), query.side)?;
     let mut found = Vec::new();
     if query.local_writes {
         found.extend(
-            local_writes(view).await.unwrap_or_else(|error| uninspected(view, "the local writes", &error)),
+            local_writes(view, &query.pending)
+                .await
+                .unwrap_or_else(|error| uninspected(view, "the local writes", &error)),
         );
     }
     if !query.catalogs {
@@ -43,7 +51,7 @@ pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Resul
     let databases = sql::connect_any(view.node()).await?.query(DATABASES, &[&view.subscription()]).await;
     for row in databases.with_context(|| "could not list databases")? {
         let name: &str = row.get(0);
-        let copies = of_database(view, query, name, row.get(1), row.get(2)).await;
+        let copies = of_database(view, query, name, [1, 2, 3].map(|at| row.get(at))).await;
         found.extend(
             copies.unwrap_or_else(|error| uninspected(view, &format!("database \"{name}\""), &error)),
         );
@@ -58,8 +66,11 @@ fn uninspected(view: &View, what: &str, error: &StepError) -> Vec<OnlyCopy> {
     ]
 }
 
-async fn local_writes(view: &View) -> Result<Vec<OnlyCopy>> {
-    let tables = advance_idle(&view.cluster, view.node(), view.side).await?.local_rows;
+async fn local_writes(view: &View, pending: &[SideDatabase]) -> Result<Vec<OnlyCopy>> {
+    let mut tables = advance_idle(&view.cluster, view.node(), view.side).await?.local_rows;
+    for database in pending {
+        tables.extend(unmonitored_writes(view, database).await?);
+    }
     let copies = tables.iter().map(|one| {
         let (rows, node) = (count(one.rows, "row", "rows"), &view.node().name);
         let text =
@@ -73,8 +84,7 @@ async fn of_database(
     view: &View,
     query: &OnlyCopiesQuery,
     name: &str,
-    is_template: bool,
-    subscribes: bool,
+    [is_template, subscribes, is_kept]: [bool; 3],
 ) -> Result<Vec<OnlyCopy>> {
     let is_published = query.publisher_databases.iter().any(|other| other == name);
     let known = view.cluster.databases.iter().chain(&query.pending).find(|one| one.database == name);
@@ -82,9 +92,13 @@ async fn of_database(
         return left_behind(view, &sql::connect(view.node(), name).await?, database).await;
     }
     // An incomplete copy has the name of its slot.
-    let is_copy = query.pending.iter().any(|one| one.forward_slot == name)
-        || is_published && (query.is_clone || is_template && !has_data(view, name).await?);
-    let text = format!("database \"{name}\" on node {}, which is not replicated", view.node().name);
+    let original = query.pending.iter().find(|one| one.forward_slot == name);
+    let is_copy = !is_kept && original.is_some()
+        || is_published
+            && (query.is_clone && (known.is_some() || is_template)
+                || (query.is_clone || is_template) && !has_data(view, name).await?);
+    let former = original.map(|one| format!(" (the former \"{}\")", one.database)).unwrap_or_default();
+    let text = format!("database \"{name}\"{former} on node {}, which is not replicated", view.node().name);
     Ok(Vec::from_iter((!is_copy).then(|| LossKind::Database.of(name, text))))
 }
 
@@ -115,7 +129,8 @@ async fn left_behind(view: &View, session: &Session, database: &SideDatabase) ->
             LossKind::Slot.of(&slot, format!("the unread changes of replication slot \"{slot}\" {place}")),
         );
     }
-    if ddl::installed(session, &view.cluster.tag).await? != Installed::Current {
+    // The operations of release 0.1 have neither gaps nor unpublished tables.
+    if ddl::installed(session, &view.cluster.tag).await? == Installed::Nothing {
         return Ok(found);
     }
     let sql = format!(

@@ -194,6 +194,22 @@ pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
     })
 }
 
+/// Returns when a step has to give up its temporary slot on this node, which the guard cannot drop.
+pub async fn until_release(guard: Option<&WalGuard>, node: &Node) -> StepError {
+    let Some(guard) = guard else { return std::future::pending().await };
+    while !mounts::space(&reading::wal_directory(node))
+        .await
+        .is_ok_and(|space| level(guard, space) == Level::Release)
+    {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    StepError::new(
+        Code::WalDiskHold,
+        format!("stopped because the WAL disk of node {} is nearly full", node.name),
+    )
+    .with_hint("Free disk space (see release_free in [cluster.guard]), then retry.")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

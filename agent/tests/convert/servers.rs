@@ -164,6 +164,7 @@ impl Servers {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            max_saved_size: None,
             programs: Vec::new(),
         };
         Context {

@@ -188,6 +188,7 @@ pub fn config(state_dir: &Path, host: &str) -> AgentConfig {
         patroni: Vec::new(),
         health_listen: None,
         agent_check_listen: None,
+        max_saved_size: None,
         programs: Vec::new(),
     }
 }

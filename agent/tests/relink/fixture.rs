@@ -345,6 +345,7 @@ fn config(at: &Path, host: &str) -> AgentConfig {
         patroni: Vec::new(),
         health_listen: None,
         agent_check_listen: None,
+        max_saved_size: None,
         programs: Vec::new(),
     }
 }

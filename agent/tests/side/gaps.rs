@@ -19,7 +19,7 @@ use crate::scenario;
 const SLOT: &str = "FROM pg_replication_slots WHERE database = 'app'";
 
 /// A pair that has replicated this script, and whose workers restart quickly.
-async fn pair_with(script: &str) -> Pair {
+pub async fn pair_with(script: &str) -> Pair {
     let pair = pair().await;
     pair.new.sql("postgres", "ALTER SYSTEM SET wal_retrieve_retry_interval = '300ms'");
     pair.new.sql("postgres", "SELECT pg_reload_conf()");
@@ -29,7 +29,7 @@ async fn pair_with(script: &str) -> Pair {
 }
 
 /// Runs a script on the publisher, and has the slot skip it. The subscription stays disabled.
-fn skip(pair: &Pair, script: &str) {
+pub fn skip(pair: &Pair, script: &str) {
     run_locally(pair, Side::New, &format!("ALTER SUBSCRIPTION {TAG} DISABLE"));
     pair.old.until("app", &format!("SELECT NOT active {SLOT}"));
     run_strictly(&pair.old, "within the gap", script);
@@ -37,7 +37,7 @@ fn skip(pair: &Pair, script: &str) {
         .sql("app", &format!("SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) {SLOT}"));
 }
 
-fn record_gap(pair: &Pair) {
+pub fn record_gap(pair: &Pair) {
     run_locally(
         pair,
         Side::New,
@@ -46,7 +46,7 @@ fn record_gap(pair: &Pair) {
 }
 
 /// Runs the step, and returns its log.
-async fn catch_up(pair: &Pair) -> Result<String> {
+pub async fn catch_up(pair: &Pair) -> Result<String> {
     let params = replication(&pair.cluster, pgleap_proto::side::Side::New);
     let (host, port) = (pair.old.node.address.clone(), pair.old.node.port);
     let kind = Kind::CatchUp(CatchUp {

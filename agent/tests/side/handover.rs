@@ -247,7 +247,8 @@ fn subscriber_follows_the_consumers_in_the_background() {
         pair.new.sql("app", "CHECKPOINT");
         let [old, new] =
             [&pair.old, &pair.new].map(|server| server.sql("app", "SELECT pg_current_wal_flush_lsn()"));
-        let background = Background::connect(&pair.cluster, Side::New, &pair.place.tls).await.unwrap();
+        let background =
+            Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls).await.unwrap();
         background.follow_consumers().await.unwrap();
         let advanced = format!(
             "{SLOTS} AND confirmed_flush_lsn >= '{}' AND pg_current_wal_lsn() > '{}'",
@@ -274,7 +275,8 @@ fn slot_that_was_left_behind_keeps_its_changes() {
         third.sql("postgres", SCHEMA);
         third.sql("postgres", &subscribe("feed", &pair.new));
         pair.new.until("app", "SELECT active FROM pg_replication_slots WHERE slot_name = 'feed'");
-        let background = Background::connect(&pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
+        let background =
+            Background::connect(&pair.place.config, &pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
         background.follow_consumers().await.unwrap();
         let unread = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes('feed', NULL, NULL, 'proto_version', '1', \
             'publication_names', 'feed') WHERE get_byte(data, 0) = 73";

@@ -44,7 +44,8 @@ fn large_objects_are_copied_in_both_directions() {
             "app",
             "SELECT lo_unlink(1), lo_put(2, 3, convert_to(repeat('long', 800000), 'UTF8')), lo_create(0)",
         );
-        let background = Background::connect(&pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
+        let background =
+            Background::connect(&pair.place.config, &pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
         background.copy_large_objects(&pair.cluster.databases[0]).await.unwrap();
         assert_same(&pair, OBJECTS, 200);
 
@@ -116,7 +117,8 @@ fn data_that_was_left_behind_is_not_overwritten() {
         let counts = "SELECT count(*), (SELECT count(*) FROM cache) FROM pg_largeobject_metadata";
         assert_eq!(pair.new.sql("app", counts), "1|0\n");
 
-        let background = Background::connect(&pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
+        let background =
+            Background::connect(&pair.place.config, &pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
         assert!(background.copy_large_objects(&pair.cluster.databases[0]).await.is_err());
         for (at, value) in both.iter().enumerate() {
             accept(&mut pair, &both[..at], 30_000);
@@ -135,7 +137,7 @@ fn comparison_reports_what_the_background_has_not_copied() {
         let mut pair = pair_with("CREATE UNLOGGED TABLE cache (id oid)").await;
         let compare = async |pair: &Pair, side| {
             let mut output = Default::default();
-            Background::connect(&pair.cluster, side, &pair.place.tls)
+            Background::connect(&pair.place.config, &pair.cluster, side, &pair.place.tls)
                 .await
                 .unwrap()
                 .compare(&mut output)
@@ -153,7 +155,7 @@ fn comparison_reports_what_the_background_has_not_copied() {
         ];
         assert_eq!(compare(&pair, Side::New).await, pending);
         let (background, app) = (
-            Background::connect(&pair.cluster, Side::New, &pair.place.tls).await.unwrap(),
+            Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls).await.unwrap(),
             pair.cluster.databases[0].clone(),
         );
         background.copy_large_objects(&app).await.unwrap();
@@ -191,7 +193,7 @@ fn data_past_the_limits_needs_consent() {
             SELECT count(lo_create(g)) FROM generate_series(1, 100001) g",
         );
         let mut output = Default::default();
-        Background::connect(&pair.cluster, Side::New, &pair.place.tls)
+        Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls)
             .await
             .unwrap()
             .compare(&mut output)

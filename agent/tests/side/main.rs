@@ -22,6 +22,7 @@ mod globals;
 mod handover;
 mod handover_data;
 mod jobs;
+mod local;
 mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]
@@ -31,6 +32,7 @@ mod quorum;
 mod replay;
 mod resync;
 mod resync_load;
+mod saved;
 mod sequences;
 mod skips;
 mod sql_versions;

@@ -133,6 +133,7 @@ impl Scratch {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            max_saved_size: None,
             programs: Vec::new(),
         };
         std::fs::create_dir_all(&config.state_dir).unwrap();

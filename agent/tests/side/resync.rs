@@ -32,7 +32,12 @@ pub fn with_subscription_owner(pair: Pair) -> Pair {
     pair
 }
 
-async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl AsyncFnOnce(Resync) -> T) -> T {
+pub async fn with<T>(
+    pair: &Pair,
+    subscriber: Side,
+    tables: &[&str],
+    work: impl AsyncFnOnce(Resync) -> T,
+) -> T {
     let side = pgleap_proto::side::Side::of_message(subscriber.into()).unwrap();
     let params = Validate {
         node: Some(pair.server(subscriber).node.clone()),
@@ -45,7 +50,7 @@ async fn with<T>(pair: &Pair, subscriber: Side, tables: &[&str], work: impl Asyn
 
 /// As `pgleap resync`.
 pub async fn resync(pair: &Pair, subscriber: Side, tables: &[&str]) -> Result<ValidatedOutput> {
-    with(pair, subscriber, tables, async |resync| resync.run().await).await
+    with(pair, subscriber, tables, async |resync| resync.run(&[]).await).await
 }
 
 /// As `pgleap resync`, interrupted when its progress has this text.
@@ -53,7 +58,7 @@ pub async fn resync_until(pair: &Pair, subscriber: Side, table: &str, text: &str
     with(pair, subscriber, &[table], async |resync| {
         let is_shown = async || format!("{:?}", resync.compare.report.watch().0).contains(text);
         tokio::select! {
-            outcome = resync.run() => panic!("{outcome:?}"),
+            outcome = resync.run(&[]) => panic!("{outcome:?}"),
             () = eventually(text, is_shown) => {}
         }
     })
@@ -61,7 +66,7 @@ pub async fn resync_until(pair: &Pair, subscriber: Side, table: &str, text: &str
 }
 
 /// As the monitor.
-async fn finish(pair: &Pair, subscriber: Side) {
+pub async fn finish(pair: &Pair, subscriber: Side) {
     with(pair, subscriber, &[], async |resync| {
         resync.copy_all().await.unwrap();
         resync.compare_due().await.unwrap();
@@ -292,5 +297,22 @@ fn recreated_table_keeps_its_publications_options_and_labels() {
         assert_eq!(pair.new.sql("app", extension), pair.old.sql("app", extension));
         run_locally(&pair, Side::New, "DROP PUBLICATION own");
         check_same(&pair, Side::Old, "after the recreation");
+    });
+}
+
+#[test]
+fn truncate_of_a_referenced_table_does_not_stop_replication() {
+    scenario("resync::truncate_of_a_referenced_table_does_not_stop_replication", async || {
+        let rows = "INSERT INTO head VALUES (1); INSERT INTO line VALUES (1);";
+        let pair = crate::gaps::pair_with(&format!(
+            "CREATE TABLE head (id int PRIMARY KEY); CREATE TABLE line (id int PRIMARY KEY REFERENCES head); {rows} \
+             COMMENT ON CONSTRAINT line_id_fkey ON line IS 'kept';"
+        ))
+        .await;
+        with(&pair, Side::New, &["line"], async |resync| resync.begin(&[]).await.unwrap()).await;
+        // The apply worker skips the table once the publisher has described it again.
+        pair.old.sql("app", &format!("ANALYZE line; TRUNCATE head, line; {rows}"));
+        resync(&pair, Side::New, &["line"]).await.unwrap();
+        check_same(&pair, Side::Old, "after the resynchronization");
     });
 }

@@ -42,7 +42,7 @@ fn throttle(pair: &Pair, subscriber: Side, rate: u64) {
 async fn hold_load(pair: &Pair, subscriber: Side, table: &str) {
     throttle(pair, subscriber, 1);
     let session = sql::connect(&pair.server(subscriber).node, "app").await.unwrap();
-    let copies = "SELECT FROM pg_stat_progress_copy JOIN pg_stat_activity USING (pid) WHERE application_name = 'pgleap'";
+    let copies = "SELECT FROM pg_stat_progress_copy JOIN pg_stat_activity USING (pid) WHERE application_name = 'pgleap' AND command = 'COPY FROM'";
     let tables = [table];
     tokio::select! {
         outcome = resync(pair, subscriber, &tables) => panic!("{outcome:?}"),

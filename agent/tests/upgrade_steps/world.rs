@@ -162,6 +162,7 @@ impl World {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            max_saved_size: None,
             programs: Vec::new(),
         })
     }

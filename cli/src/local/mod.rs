@@ -96,7 +96,9 @@ impl Local {
         let Local::Setup(setup) = self else {
             let installation = Installation::load()?
                 .ok_or_else(|| Diagnostic::unspecified("this user has not run \"pgleap local setup\""))?;
-            installation.remove().await?;
+            if let Some(kept) = installation.remove().await? {
+                out.notice(&format!("the saved data is now in \"{}\"", kept.display()));
+            }
             out.notice(&format!("removed the coordinator, the agent and their files, and dropped the role \"{ROLE}\" in the running servers"));
             if out.json {
                 out.value(&installation)?;
@@ -292,7 +294,8 @@ impl Installation {
         Ok(installation)
     }
 
-    async fn remove(&self) -> Result<()> {
+    /// Returns the directory to which it has moved saved data.
+    async fn remove(&self) -> Result<Option<PathBuf>> {
         if self.is_complete {
             let status = self.connect().await?.status(StatusRequest::default()).await?.into_inner();
             if let Some(active) = status
@@ -321,6 +324,12 @@ impl Installation {
         }
         Installation { is_complete: false, ..self.clone() }.save()?;
         self.stop().await?;
+        // It may be the only copy of committed rows.
+        let saved = self.state_dir.join("agent/saved");
+        let kept = saved.exists().then(|| self.state_dir.join(format!("saved-{}", request_id())));
+        if let Some(kept) = &kept {
+            std::fs::rename(&saved, kept).map_err(failed(&format!("move \"{}\"", saved.display())))?;
+        }
         for path in self.paths().into_iter().chain([own_dir()]).filter(|path| path.exists()) {
             let removed =
                 if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
@@ -328,7 +337,7 @@ impl Installation {
             // Only if it is empty now.
             let _ = path.parent().map(std::fs::remove_dir);
         }
-        Ok(())
+        Ok(kept)
     }
 }
 

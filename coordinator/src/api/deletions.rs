@@ -1,18 +1,21 @@
 //! The gate for every command that deletes data on the subscriber. It collects the evidence; `pgleap_core::deletions`
 //! decides.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use pgleap_common::tls::Peer;
-use pgleap_core::deletions::{self, Extent, PREFIX, has_accepted_writes, may_have_own_rows, with_consent};
+use pgleap_core::deletions::{self, Extent, has_accepted_writes, may_have_own_rows};
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::audit::{CONSENT, Note};
-use pgleap_core::state::{Command, Operation, Status as Lifecycle};
+use pgleap_core::state::{Command, Operation, State, Status as Lifecycle};
 use pgleap_proto::agent::{InspectRequest, OnlyCopiesQuery, OnlyCopy};
 use pgleap_proto::fleet::list_deletions_request::Command as Requested;
 use pgleap_proto::fleet::{ListDeletionsReply, ListDeletionsRequest};
 use pgleap_proto::states::LossKind;
 use pgleap_proto::{Code, Diagnostic};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::Api;
@@ -22,6 +25,9 @@ use super::traffic::finish_command;
 /// Longest wait for an agent that does not respond, and for one that searches the slots.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The verb of the audit entries that say where data is saved.
+const SAVED: &str = "saved";
 
 impl Api {
     pub(super) async fn show_deletions(
@@ -60,12 +66,19 @@ impl Api {
             .preview(&command(found.id.clone()))
             .map_err(|rejection| precondition(rejection.diagnostic()))?;
         let losses = Box::pin(self.losses(found, &after)).await;
+        let saved = Box::pin(self.saved(found)).await;
         if find(&self.raft.latest().state, name)?.traffic.count != found.traffic.count {
             let error =
                 Diagnostic::new(Code::WrongOperationState, "writes were switched during the inspection");
             return Err(precondition(error.with_hint("Run the command again.")));
         }
-        self.require_consent(peer, found, (verb, accepted), losses).await
+        self.require_consent(peer, found, (verb, accepted), losses).await?;
+        // The status of an operation that has ended asks no agent.
+        for OnlyCopy { description, .. } in saved {
+            self.record(peer, Note::new(SAVED, &found.plan.cluster, &found.id, description).shortened())
+                .await?;
+        }
+        Ok(())
     }
 
     /// Refuses unless all losses are accepted, and records the consent.
@@ -96,7 +109,7 @@ impl Api {
     async fn losses(&self, operation: &Operation, after: &Operation) -> Vec<OnlyCopy> {
         let Some(topology) = &operation.plan.traffic_topology() else { return Vec::new() };
         let subscriber = topology.leader(operation.traffic.writer.other());
-        let mut losses = match deletions::extent(after) {
+        let mut losses = match deletions::extent(operation, after) {
             Extent::Nothing => Vec::new(),
             // The primary has everything that its standby has.
             Extent::Standby => {
@@ -119,7 +132,7 @@ impl Api {
                 losses.push(LossKind::Redundancy.of("", text));
             }
         }
-        losses.into_iter().map(with_consent).collect()
+        losses
     }
 
     /// The rows that were written on the subscriber. It is fenced, so a failed search counts only after a sign of such rows.
@@ -130,7 +143,7 @@ impl Api {
         found
     }
 
-    /// What switchovers have left on the subscriber, for the status. Failed inspections are omitted.
+    /// What switchovers have left on the subscriber, for the status.
     pub(super) async fn left_behind(&self, operation: &Operation) -> Vec<OnlyCopy> {
         if !has_accepted_writes(operation) {
             return Vec::new();
@@ -138,7 +151,7 @@ impl Api {
         let Ok(databases) = self.agents.list_databases(operation).await else { return Vec::new() };
         let publisher_databases = databases.into_iter().map(|one| one.name).collect();
         let query = OnlyCopiesQuery { catalogs: true, publisher_databases, ..Default::default() };
-        self.only_copies(operation, query).await.into_iter().filter(|one| !is_uninspected(one)).collect()
+        self.only_copies(operation, query).await
     }
 
     async fn all_only_copies(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
@@ -151,24 +164,38 @@ impl Api {
                 (planned.chain(["template1".to_owned()]).collect(), Some(error.message))
             }
         };
-        let query =
-            OnlyCopiesQuery { local_writes: true, catalogs: true, publisher_databases, ..Default::default() };
+        let query = OnlyCopiesQuery {
+            local_writes: deletions::is_monitored(operation),
+            catalogs: true,
+            publisher_databases,
+            ..Default::default()
+        };
         let mut found = self.only_copies(operation, query).await;
         // Otherwise the log is the evidence that the subscriber is a mere copy.
-        found.retain(|one| !is_uninspected(one) || has_written || may_have_own_rows(operation));
+        let may_differ = has_written || may_have_own_rows(operation) || deletions::has_failed_over(operation);
+        found.retain(|one| !is_uninspected(one) || may_differ);
+        let mut may_be_ahead = deletions::may_be_ahead(operation);
         if let Some(error) = unlisted {
             let nodes = self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await;
-            let mut running = nodes.iter().filter_map(|(_, found)| found.as_ref().ok());
-            if !running.any(|found| found.as_ref().is_none_or(|found| found.receiver_name.is_empty())) {
+            let primaries = Vec::from_iter(nodes.iter().filter(|(_, found)| {
+                found
+                    .as_ref()
+                    .is_ok_and(|found| found.as_ref().is_none_or(|found| found.receiver_name.is_empty()))
+            }));
+            // The operation has not followed this failover yet.
+            may_be_ahead |= primaries
+                .iter()
+                .any(|(at, found)| at.what.name != *publisher && matches!(found, Ok(Some(_))));
+            if primaries.is_empty() {
                 let text = format!(
                     "possibly all data, because no primary of the {writer} cluster responds: {error}"
                 );
                 found.push(LossKind::Uninspected.of(publisher, text));
             }
         }
-        if deletions::has_stopped_with(operation, Code::SubscriberAhead) {
+        if may_be_ahead {
             let text =
-                format!("transactions on node {subscriber} that the {writer} cluster lost in a failover");
+                format!("any transactions on node {subscriber} that the {writer} cluster lost in a failover");
             found.push(LossKind::LostCommits.of("", text));
         }
         if !has_written {
@@ -213,10 +240,44 @@ impl Api {
             let reply = self.inspect_host(at, request, false, SEARCH_TIMEOUT).await?;
             reply.only_copies.ok_or_else(|| agent_too_old(&at.host).message)
         };
-        let found =
-            search.await.map_or_else(|error| vec![uninspected(&at.what.name, &error)], |all| all.found);
-        found.into_iter().map(with_consent).collect()
+        let started = Instant::now();
+        match search.await {
+            Ok(all) => all.found,
+            // The node is running, so this is no lost host that the caller could tolerate.
+            Err(error) if is_for_command && started.elapsed() >= SEARCH_TIMEOUT => {
+                let text = format!(
+                    "any rows written on node {}, whose slots are still being searched",
+                    at.what.name
+                );
+                vec![LossKind::LocalWrites.of("", text), uninspected(&at.what.name, &error)]
+            }
+            Err(error) => vec![uninspected(&at.what.name, &error)],
+        }
     }
+
+    /// The files that the agents have saved, also on former primaries. The status reports an agent that is down.
+    pub(super) async fn saved(&self, operation: &Operation) -> Vec<OnlyCopy> {
+        let Some(topology) = operation.plan.traffic_topology() else { return Vec::new() };
+        let query = OnlyCopiesQuery { cluster: Some(topology.cluster), saved: true, ..Default::default() };
+        let request = InspectRequest { only_copies: Some(query), ..InspectRequest::default() };
+        let hosts = BTreeMap::from_iter(topology.nodes.iter().map(|(_, at)| (&at.host, at)));
+        let calls = Vec::from_iter(
+            hosts.into_values().map(|at| self.inspect_host(at, request.clone(), false, LIST_TIMEOUT)),
+        );
+        join_all(calls)
+            .await
+            .into_iter()
+            .filter_map(|reply| reply.ok()?.only_copies)
+            .flat_map(|all| all.found)
+            .collect()
+    }
+}
+
+/// What is left to do for the saved data of an operation that has ended.
+pub(super) fn saved_tasks(state: &State, operation: &Operation) -> BTreeSet<String> {
+    let notes = state.audit.entries().map(|entry| &entry.note);
+    let own = notes.filter(|note| note.verb == SAVED && note.subject == operation.id);
+    own.map(|note| format!("{}: recover what you need, and remove it", note.detail)).collect()
 }
 
 fn uninspected(node: &str, error: &str) -> OnlyCopy {
@@ -240,7 +301,8 @@ pub(super) fn subject(request: &ListDeletionsRequest) -> &str {
 
 /// Rejects values of `--accept` that are neither a loss nor one of `others`.
 pub(super) fn validate_accept(accepted: &[String], others: &[&str]) -> Result<(), Status> {
-    let is_invalid = |value: &&String| !value.starts_with(PREFIX) && !others.contains(&value.as_str());
+    let is_invalid =
+        |value: &&String| !value.starts_with(LossKind::PREFIX) && !others.contains(&value.as_str());
     let Some(value) = accepted.iter().find(is_invalid) else { return Ok(()) };
     let error = Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{value}\" for --accept"));
     Err(invalid(error.with_hint("Run the command without it. A refusal names the values that it needs.")))

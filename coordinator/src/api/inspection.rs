@@ -91,11 +91,12 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let (inspection, only_copies) = tokio::join!(
+            let (inspection, left_behind, saved) = tokio::join!(
                 api.inspect_primaries(&operation, &topology, &[]),
-                Box::pin(api.left_behind(&operation))
+                Box::pin(api.left_behind(&operation)),
+                Box::pin(api.saved(&operation))
             );
-            let mut inspection = Inspection { only_copies, ..inspection };
+            let mut inspection = Inspection { only_copies: [left_behind, saved].concat(), ..inspection };
             sender.send_modify(|cached| {
                 inspection.reminders = inspection.reminders.take().or_else(|| cached.take()?.reminders);
                 *cached = Some(inspection);

@@ -108,6 +108,9 @@ impl Api {
                 inspection_age_seconds: inspection_age.map(|age| age.as_secs_f64()),
                 ..present(operation, lag, &live, now)
             };
+            if !name.is_empty() && !status.over.is_empty() {
+                status.left.extend(super::deletions::saved_tasks(&view.state, operation));
+            }
             let instant = Instant::now();
             let traffic = self.live.traffic_now(&operation.id).without_stale(instant);
             let times = Times {

@@ -83,10 +83,21 @@ impl Api {
         super::deletions::validate_accept(&accept, &[])?;
         let mut losses = self.local_writes(operation).await;
         losses.retain(|one| {
-            database.is_empty() || one.name == database || one.kind != LossKind::LocalWrites.as_str()
+            database.is_empty()
+                || one.name.is_empty()
+                || one.name == database
+                || one.kind != LossKind::LocalWrites.as_str()
         });
+        // Only the agent knows which tables need it, but the audit log records the consent.
+        let unsaved =
+            LossKind::Table.of("", "the subscriber's rows of this table, which are not saved".to_owned());
+        let tables = accept.iter().filter(|value| value.starts_with(&unsaved.accept));
+        losses.extend(
+            tables.map(|value| pgleap_proto::agent::OnlyCopy { accept: value.clone(), ..unsaved.clone() }),
+        );
         self.require_consent(&caller.peer, operation, ("resync", &accept), losses).await?;
-        let call = to_subscriber(operation, &topology, What::Resync(params));
+        let mut call = to_subscriber(operation, &topology, What::Resync(params));
+        call.request.accepted = accept;
         self.relay(caller, &topology, writer, vec![call]).await
     }
 
@@ -261,7 +272,7 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
 
 /// A call to the subscriber's primary.
 fn to_subscriber(operation: &Operation, topology: &TrafficTopology, what: What) -> Call {
-    let request = CompareRequest { operation: operation.id.clone(), what: Some(what) };
+    let request = CompareRequest { operation: operation.id.clone(), what: Some(what), accepted: Vec::new() };
     Call { at: topology.leader(operation.traffic.writer.other()).clone(), request }
 }
 
@@ -313,6 +324,10 @@ fn indexes(operation: &Operation, topology: &TrafficTopology, request: &Validate
         databases: topology.cluster.databases.iter().map(|database| database.database.clone()).collect(),
         tables: request.tables.clone(),
     };
-    let request = CompareRequest { operation: operation.id.clone(), what: Some(What::Indexes(indexes)) };
+    let request = CompareRequest {
+        operation: operation.id.clone(),
+        what: Some(What::Indexes(indexes)),
+        accepted: Vec::new(),
+    };
     Call { at: topology.new.clone(), request }
 }

@@ -49,7 +49,11 @@ fn calls(pending: &Pending) -> Option<(&'static [(Role, Action)], State)> {
         State::Resuming => (&[(S, Enable), (S, Monitor), (P, Monitor)], State::Replicated),
         State::Removing => (
             &[(S, Remove), (P, Remove)],
-            if pending.error.is_some() { State::Failed } else { State::Excluded },
+            if pending.error.as_ref().is_some_and(|error| !error.is(Code::OnlyCopy)) {
+                State::Failed
+            } else {
+                State::Excluded
+            },
         ),
         State::Replicated | State::Suspended | State::Failed | State::Excluded => return None,
     })
@@ -110,7 +114,7 @@ pub(super) async fn advance(context: TaskContext, slot: String) {
             for offered in offers::of_traffic(&known).iter().filter(|_| has_subscriber(&known)) {
                 context.handshake().offer(&known.id, offered).await.map_err(Status::unavailable)?;
             }
-            let mut lsn = 0;
+            let (mut lsn, mut outcome) = (0, Ok(()));
             for call in calls.iter().filter(|(role, _)| *role == Role::Publisher || has_subscriber(&known)) {
                 // Changes of other databases issue newer tokens.
                 let (_, known) = current().ok_or_else(|| Status::aborted(""))?;
@@ -120,9 +124,17 @@ pub(super) async fn advance(context: TaskContext, slot: String) {
                 if let Err(status) = &reply {
                     context.handshake().again(&at.host, &at.agent, status).await;
                 }
-                lsn = reply?.into_inner().lsn;
+                match reply {
+                    // The subscriber keeps its copy, but nothing reads the publisher's slots any more.
+                    Err(status)
+                        if pending.state == State::Removing && failure(&status).is(Code::OnlyCopy) =>
+                    {
+                        outcome = Err(status)
+                    }
+                    reply => lsn = reply?.into_inner().lsn,
+                }
             }
-            Ok::<(), Status>(())
+            outcome
         };
         let change = match run.await {
             Ok(()) if !has_subscriber(&known) => std::future::pending().await,
@@ -165,9 +177,8 @@ fn failure(status: &Status) -> Diagnostic {
             .with_hint("Update the agents of both primaries.");
     }
     let (error, evidence) = with_evidence(status);
-    error
-        .with_code(Code::DatabaseNotChanged)
-        .with_detail(evidence.into_iter().take(3).collect::<Vec<_>>().join("; "))
+    let code = if error.is(Code::OnlyCopy) { Code::OnlyCopy } else { Code::DatabaseNotChanged };
+    error.with_code(code).with_detail(evidence.into_iter().take(3).collect::<Vec<_>>().join("; "))
 }
 
 fn request(
@@ -186,6 +197,7 @@ fn request(
         database: Some(pending.database.clone()),
         oid: pending.oid,
         is_clone: known.traffic.count == 0,
+        epoch: pgleap_core::deletions::epoch(known),
         ..DatabaseRequest::default()
     };
     for step in &known.plan.steps {

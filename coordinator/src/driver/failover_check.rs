@@ -134,6 +134,8 @@ fn adopt(
         Ok(positions) => (operation.traffic.count == 0 || !start.is_empty()).then_some(positions),
         Err(why) => return Ok(FailoverVerdict::Lost(why)),
     };
+    // The former primary's idle slots were the only record of local writes.
+    let was_equal = was_equal && !pgleap_core::deletions::may_have_own_rows(operation);
     let adoption = Adoption { old: find(Side::Old)?, new: find(Side::New)?, writer, was_equal };
     let done = |step: &str| operation.steps.get(step).is_some_and(|record| record.state == StepState::Done);
     let plan = match readiness {

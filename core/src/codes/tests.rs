@@ -129,7 +129,8 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 24] = [
+const INFORMATIONAL_CHECKS: [&str; 25] = [
+    "apply-privileges",
     "archiving",
     "certificates",
     "collations",

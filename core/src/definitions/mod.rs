@@ -190,6 +190,8 @@ struct Compared<'a> {
     kind: &'a str,
     writer: Side,
     old_major: u32,
+    /// pgleap was the last to change the subscriber's table.
+    is_resynchronized: bool,
     old: Parts<'a>,
     new: Parts<'a>,
     /// At the conversion, and on the write owner when it took over.
@@ -237,7 +239,7 @@ impl<'a> Compared<'a> {
             return quiet(Class::Permissive);
         }
         let lacks = changed(follower) && fit::cannot_apply(self.kind, key, self.now(follower));
-        if since_takeover || lacks {
+        if since_takeover || lacks || self.is_resynchronized && subscriber.get(key).is_none() {
             return quiet(Class::Missing);
         }
         let changer = if changed(follower) { follower } else { writer };
@@ -259,7 +261,9 @@ impl States {
             )
         });
         let (old, new) = (parts(&self.old), parts(&self.new));
+        let subscriber = if writer == Side::Old { &self.new } else { &self.old };
         let compared = Compared {
+            is_resynchronized: subscriber.get(object).is_some_and(|one| one.is_resynchronized),
             kind: &object.kind,
             writer,
             old_major: self.old_major,

@@ -27,7 +27,8 @@ fn one(kind: &str, text: &str) -> Objects {
         parts.iter().map(|part| number(&part.subject).wrapping_mul(digest(part))).fold(0, u64::wrapping_add)
     };
     let (digest, plain_digest) = (sum(|part| part.digest), sum(|part| part.plain_digest));
-    let definition = Definition { object: None, digest, plain_digest, normal_digest: plain_digest, parts };
+    let definition =
+        Definition { digest, plain_digest, normal_digest: plain_digest, parts, ..Definition::default() };
     if text.is_empty() { Objects::new() } else { [(object, definition)].into() }
 }
 
@@ -225,4 +226,18 @@ fn memberships_are_compared_by_their_effect() {
     assert_eq!(classes(15, member), [Class::Permissive]);
     assert_eq!(classes(15, no_member), [], "in 15, CREATEROLE implies the ADMIN option");
     assert_eq!(classes(16, no_member), [Class::Missing]);
+}
+
+#[test]
+fn what_a_resynchronized_table_lacks_is_not_maintenance() {
+    let old = one("table", &format!("{ID}; index i|definition|btree (a)"));
+    for (is_resynchronized, class) in [(false, Class::Maintenance), (true, Class::Missing)] {
+        let mut new = one("table", ID);
+        new.values_mut().for_each(|table| table.is_resynchronized = is_resynchronized);
+        let earlier = Some(Earlier { old: old.clone(), new: old.clone(), takeover: None });
+        assert_eq!(
+            States { old: old.clone(), new, earlier, old_major: 15 }.compare(Side::Old)[0].class,
+            class
+        );
+    }
 }

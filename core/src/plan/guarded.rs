@@ -16,6 +16,7 @@ impl Plan {
         let needs = match &action.kind {
             Some(Kind::Publish(_) | Kind::CreateSlots(_) | Kind::KeepTraffic(_)) => true,
             Some(Kind::CreatePhysicalSlot(create)) => self.is_old(create.node.as_ref()),
+            Some(Kind::CloneNode(clone)) => clone.neighbor.is_some(),
             _ => false,
         };
         needs.then(|| guard.message())

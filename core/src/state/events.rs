@@ -48,10 +48,15 @@ pub struct Events(VecDeque<Arc<Event>>);
 impl Events {
     /// Appends an event and drops the oldest one when full.
     pub fn push(&mut self, event: Event) {
-        if self.0.len() >= EVENTS_KEPT {
+        if self.is_full() {
             self.0.pop_front();
         }
         self.0.push_back(Arc::new(event));
+    }
+
+    /// Whether events may have been dropped.
+    pub fn is_full(&self) -> bool {
+        self.0.len() >= EVENTS_KEPT
     }
 
     /// The code of one of these events. Empty: it reports no problem.

@@ -325,7 +325,9 @@ async fn failover_of_the_old_cluster_stops_the_copy() -> Result<()> {
     );
     until_no_snapshot(&standby).await?;
     scenario.patroni_mut(Side::Old)?.wait_healthy().await?;
-    scenario.cancel().await?;
+    let refused = scenario.cancel().await.err().map(|error| error.to_string()).unwrap_or_default();
+    ensure!(refused.contains("loss:lost-commits"), "{refused}");
+    scenario.fleet.pgleap_ok(&["cancel", "ledger", "--wait", "--accept", "loss:lost-commits"]).await?;
     scenario.nothing_of_the_new_cluster()?;
     let left = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^pgleap' UNION SELECT slot_name FROM pg_replication_slots WHERE slot_name ~ '^pgleap'";
     let left = standby.value("shop", left).await?;

@@ -1,9 +1,10 @@
 //! No command deletes or abandons what only the subscriber has, unless the operator names that loss.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::ListDeletionsReply;
+use pgleap_proto::states::DatabaseState;
 use pgleap_tests::scenario::{LIMIT, Scenario};
-use pgleap_tests::switching::Side;
+use pgleap_tests::switching::{self, Side};
 
 async fn run(scenario: &Scenario, line: &str) -> Result<String> {
     scenario.fleet.pgleap_ok(&Vec::from_iter(line.split(' '))).await
@@ -71,6 +72,99 @@ async fn only_copies_need_consent() -> Result<()> {
     run(&scenario, &cancel).await?;
     scenario.nothing_of_the_new_cluster()?;
     ensure!(run(&scenario, "audit").await?.contains("cancel --accept loss:database:closed"));
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_failover_loses_is_saved() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    scenario.omit_balancer().await?;
+    scenario.prepare_for_switchover().await?;
+    let s = &scenario;
+    let (old, standby, new) =
+        (s.leader(Side::Old), &s.fleet.old.nodes[1].clone(), &s.leader(Side::New).clone());
+    standby.catch_up(old).await?;
+    standby.execute("postgres", "ALTER SYSTEM SET primary_conninfo = ''").await?;
+    standby.execute("postgres", "SELECT pg_reload_conf()").await?;
+    standby.until("postgres", "SELECT 1 WHERE NOT EXISTS (TABLE pg_stat_wal_receiver)").await?;
+    old.execute("shop", "INSERT INTO shop.empty VALUES (7); SELECT lo_from_bytea(7, 'a')").await?;
+    old.execute("postgres", "CREATE DATABASE tenant").await?;
+    old.execute("tenant", "CREATE TABLE t (v text PRIMARY KEY); INSERT INTO t VALUES ('acknowledged')")
+        .await?;
+    crate::databases::settled(s, "tenant", DatabaseState::Replicated).await?;
+    new.until("shop", "SELECT 1 FROM shop.empty, pg_largeobject WHERE loid = 7").await?;
+    old.kill().await?;
+    refused(s, "cancel ledger", "loss:uninspected:o1").await?;
+    standby.execute("postgres", "SELECT pg_promote()").await?;
+    refused(s, "cancel ledger", "loss:lost-commits").await?;
+    scenario.until_redirected(Side::Old).await?;
+    scenario.fleet.wait_stopped("the missing database", LIMIT).await?;
+    ensure!(scenario.fleet.pgleap(&["status", "ledger"]).await?.text().contains("pgleap database exclude"));
+    refused(&scenario, "cancel ledger", "loss:database:tenant").await?;
+    run(&scenario, "database exclude ledger tenant --yes").await?;
+    run(&scenario, "retry ledger").await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+
+    let replaced = "SELECT 1 WHERE NOT EXISTS (SELECT FROM shop.empty UNION ALL SELECT FROM pg_largeobject WHERE loid = 7 \
+        UNION ALL SELECT FROM pg_database WHERE datname ~ '^(tenant|pgleap)')";
+    new.until("shop", replaced).await?;
+    let status =
+        scenario.fleet.wait_for("the saved data", LIMIT, |status| !status.only_copies.is_empty()).await?;
+    let directory = status.only_copies[0].description.split('"').nth(1).context("no directory")?;
+    let file = |prefix: &str| {
+        let mut all = std::fs::read_dir(directory)?.flatten();
+        all.find(|one| one.file_name().to_string_lossy().starts_with(prefix))
+            .map(|one| one.path())
+            .context(prefix.to_owned())
+    };
+    ensure!(std::fs::read_to_string(file("shop.shop.empty.")?)?.ends_with("\n7\n"));
+    ensure!(std::fs::read_to_string(file("shop.large-objects.")?)?.contains("\n7,0,\\x61\n"));
+    let programs = new.until("postgres", "SELECT setting FROM pg_config WHERE name = 'BINDIR'").await?;
+    let script = std::process::Command::new(format!("{programs}/pg_restore"))
+        .arg("-f-")
+        .arg(file("tenant.")?)
+        .output()?;
+    ensure!(String::from_utf8(script.stdout)?.contains("\nacknowledged\n"));
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_with_a_local_write_stays_until_it_is_saved() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    scenario.omit_balancer().await?;
+    let old = scenario.leader(Side::Old).clone();
+    for name in ["tenant", "unchanged"] {
+        old.execute("postgres", &format!("CREATE DATABASE {name}")).await?;
+        old.execute(name, "CREATE TABLE t (id int PRIMARY KEY)").await?;
+    }
+    scenario.prepare_for_switchover().await?;
+    let (s, new) = (&scenario, scenario.leader(Side::New));
+    // A file in place of the directory makes saving fail.
+    let obstacle = s.fleet.base.join("n1/agent/saved");
+    std::fs::write(&obstacle, "")?;
+    run(s, "database exclude ledger unchanged --yes").await?;
+
+    run(s, "database suspend ledger tenant").await?;
+    new.execute("tenant", "SET transaction_read_only = off; INSERT INTO t VALUES (7)").await?;
+    refused(s, "cancel ledger", "loss:local-writes:tenant").await?;
+    refused(s, "database exclude ledger tenant --yes", "PGL-8025").await?;
+    let kept = new.until("postgres", "SELECT datname FROM pg_database WHERE datconnlimit = 0").await?;
+    ensure!(new.value(&kept, "TABLE t").await?.as_deref() == Some("7"));
+    ensure!(
+        old.value("postgres", "SELECT slot_name FROM pg_replication_slots WHERE database = 'tenant'")
+            .await?
+            .is_none()
+    );
+    refused(s, "switchover ledger --accept new-databases", "could not save").await?;
+    refused(s, "cancel ledger", "the former \"tenant\"").await?;
+
+    std::fs::remove_file(&obstacle)?;
+    run(s, "database exclude ledger tenant --yes").await?;
+    run(s, "cancel ledger --wait").await?;
+    let status = run(s, "status ledger").await?;
+    ensure!(status.contains("1 file: tenant.") && obstacle.is_dir(), "{status}");
     scenario.fleet.passed();
     Ok(())
 }

@@ -32,6 +32,7 @@ mod copy;
 mod crash_matrix;
 mod databases;
 mod ddl;
+mod deletion_sites;
 mod deletions;
 mod early_failover;
 mod failover;

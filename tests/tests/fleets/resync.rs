@@ -128,7 +128,7 @@ async fn large_rewrite_is_copied_in_background() -> Result<()> {
     });
     scenario.explain(held.await).await?;
     // The agent loads it in ranges, and starts again after its own restart.
-    let loads = "SELECT 1 FROM pg_stat_progress_copy JOIN pg_stat_activity USING (pid) WHERE application_name = 'pgleap' AND tuples_processed > 0";
+    let loads = "SELECT 1 FROM pg_stat_progress_copy JOIN pg_stat_activity USING (pid) WHERE application_name = 'pgleap' AND command = 'COPY FROM' AND tuples_processed > 0";
     scenario.leader(Side::New).until(database, loads).await?;
     scenario.fleet.restart_agent("n1").await?;
     scenario.fleet.pgleap_ok(&["throttle", &scenario.fleet.name, "off"]).await?;

@@ -271,6 +271,7 @@ mod tests {
             roots: vec![directory.path().to_owned()],
             health_listen: None,
             agent_check_listen: None,
+            max_saved_size: None,
             programs: Vec::new(),
             hook: Vec::new(),
             archive: Vec::new(),

@@ -11,6 +11,8 @@ use pgleap_proto::traffic::{Cluster, ConsumersReply, Side, SideDatabase};
 use super::super::view::View;
 use super::primary::Link;
 use super::{consumers, large_objects, overwrite, unlogged};
+use crate::config::AgentConfig;
+use crate::deletions::Gate;
 use crate::error::{Code, Result, WithContext};
 use crate::fence;
 use crate::globals;
@@ -30,18 +32,28 @@ const MAX_NAMED: usize = 5;
 pub struct Background {
     view: View,
     link: Link,
+    gate: Gate,
 }
 
 impl Background {
     /// Connects to the agent of the other primary.
-    pub async fn connect(cluster: &Cluster, side: Side, tls: &TlsIdentity) -> Result<Background> {
+    pub async fn connect(
+        config: &AgentConfig,
+        cluster: &Cluster,
+        side: Side,
+        tls: &TlsIdentity,
+    ) -> Result<Background> {
         let view = View::new(cluster.clone(), side.into())?;
-        Ok(Background { link: Link::connect(&view, tls).await?, view })
+        Ok(Background {
+            link: Link::connect(&view, tls).await?,
+            view,
+            gate: Gate::new(config, &cluster.operation),
+        })
     }
 
     /// If the publisher has logical consumers: passes its WAL position, and keeps their placeholders from retaining WAL.
     pub async fn follow_consumers(&self) -> Result<ConsumersReply> {
-        let Background { view, link } = self;
+        let Background { view, link, .. } = self;
         let home =
             globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
         let publisher = match link.client().consumers(link.request(home)).await {
@@ -103,7 +115,8 @@ impl Background {
         {
             return Ok(());
         }
-        unlogged::copy_all(&self.view, &self.link, &session, database, tables.iter().collect()).await
+        unlogged::copy_all((&self.view, &self.link, &self.gate), &session, database, tables.iter().collect())
+            .await
     }
 
     /// Adds large objects and unlogged tables to a comparison. They are copied with a delay, so a change on the publisher is
@@ -170,6 +183,6 @@ impl Background {
     /// Copies the large objects of a database that have changed.
     pub async fn copy_large_objects(&self, database: &SideDatabase) -> Result<()> {
         let session = sql::connect(self.view.node(), &database.database).await?;
-        large_objects::copy(&self.view, &self.link, session, database).await
+        large_objects::copy((&self.view, &self.link, &self.gate), session, database).await
     }
 }

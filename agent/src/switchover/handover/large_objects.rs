@@ -13,6 +13,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::super::view::View;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
+use crate::deletions::{Data, Gate};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::Session;
 use crate::pg::{large_objects, subscriptions};
@@ -49,7 +50,7 @@ impl Participant for LargeObjects {
         }
         handover.copies_large_objects = !source.accepts(LARGE_OBJECTS);
         for database in source.view.cluster.databases.iter().filter(|_| handover.copies_large_objects) {
-            overwrite::allow(source.session()?, LARGE_OBJECTS, database, source.mark).await?;
+            overwrite::hand_over(source, LARGE_OBJECTS, database).await?;
         }
         add_databases(source, handover).await.map(|()| Notes::new())
     }
@@ -71,7 +72,8 @@ impl Participant for LargeObjects {
 
     async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
         let each = databases(target, handover).into_iter().map(|database| async move {
-            copy(target.view, link, target.connect(&database.database).await?, database).await
+            copy((target.view, link, &target.gate()), target.connect(&database.database).await?, database)
+                .await
         });
         try_join_all(each).await.map(drop)
     }
@@ -102,7 +104,11 @@ async fn add_databases(primary: &Primary<'_>, handover: &mut Handover) -> Result
 }
 
 /// Makes the subscriber's objects equal to the publisher's. It reads only those that either has changed since the last call.
-pub(super) async fn copy(view: &View, link: &Link, session: Session, database: &SideDatabase) -> Result<()> {
+pub(super) async fn copy(
+    (view, link, gate): (&View, &Link, &Gate),
+    session: Session,
+    database: &SideDatabase,
+) -> Result<()> {
     let (name, mut verified) = (&database.database, lock(view, &database.database).await);
     let published = async { link.reply(link.client().large_object_versions(link.request(name)).await) };
     let (published, own) = try_join(published, large_objects::versions(&session)).await?;
@@ -115,6 +121,8 @@ pub(super) async fn copy(view: &View, link: &Link, session: Session, database: &
     if !open.is_empty() {
         overwrite::check(view, &session, (LARGE_OBJECTS, database), own.is_empty()).await?;
     }
+    let replaced = Vec::from_iter((!open.is_empty()).then_some(Data::LargeObjects(&open)));
+    overwrite::release((view, link, gate), &session, (LARGE_OBJECTS, database), replaced).await?;
     let context = || format!("could not copy the large objects of database \"{name}\"");
     for oids in open.chunks(BATCH_OBJECTS) {
         // Replica mode keeps users' event triggers from firing.

@@ -7,7 +7,9 @@ use pgleap_proto::traffic::{Side, SideDatabase};
 
 use super::super::slots::sealed_row;
 use super::super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
+use super::primary::{Link, Primary};
+use crate::deletions::{Data, Evidence, Gate};
+use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::pg::sql::{Session, ident};
 use crate::pg::{labels, neighbors};
 
@@ -16,7 +18,7 @@ fn key(kind: &str, database: &SideDatabase) -> String {
 }
 
 /// Records that the other cluster has all data of this kind, as of the attempt `mark`.
-pub(super) async fn allow(session: &Session, kind: &str, database: &SideDatabase, mark: i64) -> Result<()> {
+async fn allow(session: &Session, kind: &str, database: &SideDatabase, mark: i64) -> Result<()> {
     labels::put(session, &key(kind, database), &mark).await
 }
 
@@ -64,4 +66,31 @@ pub(super) async fn check(
     let message = format!("the previous switchover left those of database \"{database}\" on node {node}");
     Err(StepError::new(Code::HandoverFailed, message)
         .with_detail("They may be the only copy, so they are not overwritten."))
+}
+
+/// Takes the data through the gate. A promoted publisher has no unlogged rows, and may lack the latest large objects.
+pub(super) async fn release(
+    (view, link, gate): (&View, &Link, &Gate),
+    session: &Session,
+    (kind, database): (&str, &SideDatabase),
+    all: Vec<Data<'_>>,
+) -> Result<()> {
+    let key = format!("{} {}", labels::SOURCE, key(kind, database));
+    let source = labels::get::<String>(session, &key).await?;
+    let evidence = source.as_ref().is_none_or(|node| *node == link.node.name).then_some(Evidence::Replicated);
+    for data in all {
+        Box::pin(gate.pass((view.node(), &database.database), data, evidence)).await?;
+    }
+    if source.as_ref() == Some(&link.node.name) {
+        Ok(())
+    } else {
+        labels::put(session, &key, &link.node.name).await
+    }
+}
+
+/// Records the node to which a switchover sends the source's data. It may fail over before the first copy back.
+pub(super) async fn hand_over(source: &Primary<'_>, kind: &str, database: &SideDatabase) -> Result<()> {
+    let target = &required(&source.view.other().node, "node")?.name;
+    labels::put(source.session()?, &format!("{} {}", labels::SOURCE, key(kind, database)), target).await?;
+    allow(source.session()?, kind, database, source.mark).await
 }

@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 use super::super::sessions::Sessions;
 use super::super::view::View;
 use crate::config::AgentConfig;
+use crate::deletions::Gate;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::peer_client;
 use crate::pg::sql::{self, Session};
@@ -44,6 +45,10 @@ impl Primary<'_> {
             format!("{}; SET statement_timeout = {}", sql::PRINTED_ALIKE, self.options.limit_ms.max(1));
         session.batch_execute(&settings).await.with_context(|| "could not prepare a session")?;
         Ok(session)
+    }
+
+    pub(super) fn gate(&self) -> Gate {
+        Gate::new(self.config, &self.view.cluster.operation)
     }
 
     pub(super) fn replicates(&self, database: &str) -> bool {

@@ -10,6 +10,7 @@ use super::super::sessions::Database;
 use super::super::view::View;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
+use crate::deletions::{Data, Gate};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{Session, ident, literal};
@@ -37,8 +38,8 @@ impl Participant for UnloggedTables {
             all.extend(tables);
         }
         // Also without tables, because replicated DDL can make one unlogged, with its rows.
-        for Database { facts, session } in &source.sessions.0 {
-            overwrite::allow(session, UNLOGGED_TABLES, facts, source.mark).await?;
+        for Database { facts, .. } in &source.sessions.0 {
+            overwrite::hand_over(source, UNLOGGED_TABLES, facts).await?;
         }
         handover.unlogged_tables = all;
         Ok(Notes::new())
@@ -68,7 +69,13 @@ impl Participant for UnloggedTables {
             let tables =
                 Vec::from_iter(handover.unlogged_tables.iter().filter(|one| one.database == facts.database));
             if !tables.is_empty() {
-                copy_all(target.view, link, &target.connect(&facts.database).await?, facts, tables).await?;
+                copy_all(
+                    (target.view, link, &target.gate()),
+                    &target.connect(&facts.database).await?,
+                    facts,
+                    tables,
+                )
+                .await?;
             }
         }
         Ok(())
@@ -77,8 +84,7 @@ impl Participant for UnloggedTables {
 
 /// Makes these tables of the subscriber equal to the publisher's. The session has to be closed afterwards.
 pub(super) async fn copy_all(
-    view: &View,
-    link: &Link,
+    (view, link, gate): (&View, &Link, &Gate),
     session: &Session,
     database: &SideDatabase,
     tables: Vec<&UnloggedTable>,
@@ -91,8 +97,12 @@ pub(super) async fn copy_all(
         ))
         .await;
     lock.with_context(|| "could not wait for an earlier copy")?;
-    overwrite::check(view, session, (UNLOGGED_TABLES, database), unlogged::list(session).await?.1 == 0)
-        .await?;
+    let (own, bytes) = unlogged::list(session).await?;
+    overwrite::check(view, session, (UNLOGGED_TABLES, database), bytes == 0).await?;
+    let names =
+        Vec::from_iter(own.iter().map(|table| format!("{}.{}", ident(&table.schema), ident(&table.name))));
+    let replaced = names.iter().map(|name| Data::Table(name)).collect();
+    overwrite::release((view, link, gate), session, (UNLOGGED_TABLES, database), replaced).await?;
     for table in tables {
         copy(view, link, session, table).await?;
         session.forget_prepared();

@@ -10,6 +10,7 @@ use crate::fleet::Method;
 mod adoption;
 mod agents;
 mod application_names;
+mod apply_privileges;
 mod archiving;
 mod attribute_options;
 mod binaries;
@@ -161,6 +162,7 @@ pub static TABLE: &[Check] = &[
     materialized_views::CHECK,
     sequences::CHECK,
     replica_triggers::CHECK,
+    apply_privileges::CHECK,
     event_triggers::CHECK,
     extensions::CHECK,
     preload_libraries::CHECK,

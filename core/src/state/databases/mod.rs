@@ -108,6 +108,17 @@ impl Databases {
     /// Why no switchover is possible, whatever the operator accepts.
     pub fn suspension(&self) -> Option<Diagnostic> {
         use DatabaseState::{Resuming, Suspended, Suspending};
+        // A switchover would wait for the removal of this copy.
+        let kept = |one: &Pending| {
+            let error = one
+                .error
+                .clone()
+                .filter(|error| error.is(Code::OnlyCopy) && one.state == DatabaseState::Removing)?;
+            Some(error.context(format!("database \"{}\"", one.name())))
+        };
+        if let Some(error) = self.pending.iter().find_map(kept) {
+            return Some(error);
+        }
         let one = self.pending.iter().find(|one| matches!(one.state, Suspending | Suspended | Resuming))?;
         let message = format!("database \"{}\": {}", one.name(), one.describe());
         Some(

@@ -126,7 +126,10 @@ impl CloneNodeStep {
             record.clear(false).await?;
             standby::catch_up_with(cx, neighbor, self.upstream()?).await?;
             config_copy::put_if_outside(neighbor, &self.0.slot).await?;
-            let copied = local::copy(cx, neighbor, self.node()?, origin).await;
+            let copied = tokio::select! {
+                copied = local::copy(cx, neighbor, self.node()?, origin) => copied,
+                error = crate::wal_guard::until_release(cx.guard.as_ref(), neighbor) => Err(error),
+            };
             return copied.and(config_copy::remove(neighbor, Some(&self.0.slot)));
         }
         if self.is_copied(cx).await? {

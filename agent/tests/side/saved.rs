@@ -1,0 +1,122 @@
+//! What a repair or a background copy replaces is saved first.
+
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+
+use pgleap_agent::error::Code;
+use pgleap_agent::pg::data_dir::entries;
+use pgleap_agent::pg::{labels, sql};
+use pgleap_agent::switchover::handover::Background;
+use pgleap_proto::traffic::Side;
+
+use crate::ddl::{check_same, run_locally};
+use crate::gaps::{catch_up, pair_with, record_gap, skip};
+use crate::pair::{OPERATION, Pair, TAG};
+use crate::resync::{resync, resync_automatically, with};
+use crate::scenario;
+
+const TABLE: &str = "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1), (2);";
+
+/// The contents of the saved files, sorted.
+fn saved(pair: &Pair) -> Vec<String> {
+    let files = entries(&pair.place.config.state_dir.join("saved").join(OPERATION)).unwrap();
+    assert!(files.iter().all(|file| file.metadata().unwrap().permissions().mode() & 0o777 == 0o600));
+    let mut all = Vec::from_iter(files.iter().map(|file| std::fs::read_to_string(file).unwrap()));
+    all.sort();
+    all
+}
+
+#[test]
+fn rows_that_the_publisher_lost_are_saved() {
+    scenario("saved::rows_that_the_publisher_lost_are_saved", async || {
+        let odd = r#""../it's ""☃""#;
+        let pair = pair_with(&format!(
+            "{TABLE} CREATE TABLE {odd} (k text PRIMARY KEY); INSERT INTO {odd} VALUES ('a,☃'); \
+             CREATE TABLE reused (id int PRIMARY KEY, v text); INSERT INTO reused VALUES (1, 'lost');"
+        ))
+        .await;
+        resync_automatically(&pair);
+        skip(&pair, &format!("DELETE FROM m WHERE id = 2; DELETE FROM {odd}; DELETE FROM reused;"));
+        pair.old.sql("app", "INSERT INTO reused VALUES (1, 'later')");
+        // Skipped transactions before and after do not make the gap harmless.
+        run_locally(&pair, Side::New, &format!("SELECT {TAG}.record_skip('before')"));
+        record_gap(&pair);
+        run_locally(&pair, Side::New, &format!("SELECT {TAG}.record_skip('after')"));
+        catch_up(&pair).await.unwrap();
+        check_same(&pair, Side::Old, "after the repair");
+        assert_eq!(saved(&pair), ["id\n1\n2\n", "id,v\n1,lost\n", "k\n\"a,☃\"\n"]);
+    });
+}
+
+#[test]
+fn large_table_is_replaced_only_with_evidence_or_consent() {
+    scenario("saved::large_table_is_replaced_only_with_evidence_or_consent", async || {
+        let mut pair = pair_with(TABLE).await;
+        Arc::make_mut(&mut pair.place.config).max_saved_size = Some(1);
+        resync_automatically(&pair);
+        skip(&pair, "INSERT INTO m VALUES (3);");
+        run_locally(
+            &pair,
+            Side::New,
+            &format!("SELECT {TAG}.record_skip('test'); ALTER SUBSCRIPTION {TAG} ENABLE"),
+        );
+        catch_up(&pair).await.unwrap();
+
+        let consent = "loss:table:app.public.m";
+        let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
+        assert!(error.is(Code::OnlyCopy) && error.detail.contains(consent), "{error:?}");
+        assert_eq!(pair.new.sql("app", &format!("SELECT * FROM {TAG}.tasks()")), "");
+
+        skip(&pair, "DELETE FROM m WHERE id = 2;");
+        record_gap(&pair);
+        let error = catch_up(&pair).await.unwrap_err();
+        assert!(error.evidence.concat().contains(consent), "{error:?}");
+        assert!(resync(&pair, Side::New, &["m"]).await.unwrap_err().is(Code::OnlyCopy));
+        assert_eq!(pair.new.sql("app", "TABLE m ORDER BY 1"), "1\n2\n3\n");
+        with(&pair, Side::New, &["m"], async |resync| resync.run(&[consent.to_owned()]).await).await.unwrap();
+        catch_up(&pair).await.unwrap();
+        check_same(&pair, Side::Old, "after the repair");
+        assert!(saved(&pair).is_empty());
+    });
+}
+
+#[test]
+fn table_that_only_the_publisher_knows_as_a_child_is_saved() {
+    scenario("saved::table_that_only_the_publisher_knows_as_a_child_is_saved", async || {
+        let pair = pair_with(&format!("{TABLE} CREATE TABLE parent (id int PRIMARY KEY);")).await;
+        resync_automatically(&pair);
+        skip(&pair, "DELETE FROM m; SET pgleap.local = internal; ALTER TABLE m INHERIT parent;");
+        record_gap(&pair);
+        let stale = format!(
+            "UPDATE {TAG}.ddl SET facts = facts || jsonb_build_object('checked', now()) WHERE tag = 'GAP'; \
+             SELECT {TAG}.make_stale('parent'::regclass)"
+        );
+        run_locally(&pair, Side::New, &stale);
+        catch_up(&pair).await.unwrap();
+        assert_eq!(pair.new.sql("app", "TABLE m"), "");
+        assert_eq!(saved(&pair), ["id\n1\n2\n"]);
+    });
+}
+
+#[test]
+fn large_objects_and_unlogged_rows_are_saved_after_a_failover() {
+    scenario("saved::large_objects_and_unlogged_rows_are_saved_after_a_failover", async || {
+        let pair = crate::handover::pair_with("CREATE UNLOGGED TABLE cache (v int)").await;
+        let copy_after = async |statements: &str| {
+            pair.old.sql("app", statements);
+            let background =
+                Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls);
+            let (background, database) = (background.await.unwrap(), &pair.cluster.databases[0]);
+            background.copy_large_objects(database).await.unwrap();
+            background.copy_unlogged_tables(database).await.unwrap();
+        };
+        copy_after("INSERT INTO cache VALUES (1); SELECT lo_from_bytea(g, 'a') FROM generate_series(1, 3) g")
+            .await;
+        copy_after("UPDATE cache SET v = 2; SELECT lo_unlink(1)").await;
+        assert!(saved(&pair).is_empty());
+        labels::distrust_sources(&sql::connect_any(&pair.new.node).await.unwrap()).await.unwrap();
+        copy_after("UPDATE cache SET v = 3; SELECT lo_unlink(2)").await;
+        copy_after("TRUNCATE cache; SELECT lo_unlink(3)").await;
+        assert_eq!(saved(&pair), ["loid,pageno,data\n2,0,\\x61\n", "v\n2\n"]);
+    });
+}

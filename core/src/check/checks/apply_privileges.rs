@@ -1,0 +1,52 @@
+//! Ordinary roles whose code an apply worker would run as superuser.
+
+use pgleap_common::pg_version::{Feature, PgVersion};
+
+use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+
+pub(super) const CHECK: Check = Check {
+    name: "apply-privileges",
+    methods: Method::ALL,
+    verifies: "No ordinary role's code can run as superuser on a subscriber.",
+    why: "Before PostgreSQL 16, an apply worker runs constraints, index expressions and replica triggers as superuser. The old cluster is a subscriber after a switchover.",
+    hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends.",
+    run,
+};
+
+fn run(view: &View<'_>) -> Verdict {
+    let major = view.cluster.old.version;
+    if PgVersion(major).has(Feature::ApplyAsOwner) {
+        return Some(Vec::new());
+    }
+    let note = |subject, what: &str, names: &[String]| {
+        Problem::note(
+            subject,
+            format!("while PostgreSQL {major} subscribes, {what} as superuser: {}", few(names)),
+            CHECK.hint,
+        )
+    };
+    let mut found =
+        in_databases(view, |db| &db.code_authors, |at, roles| note(at, "these roles can run code", roles))?;
+    found.extend(in_databases(
+        view,
+        |db| &db.applied_functions,
+        |at, all| note(at, "these functions run", all),
+    )?);
+    Some(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::check::testing::healthy;
+    use pgleap_proto::fleet::finding::Severity::Note;
+
+    #[test]
+    fn roles_and_functions_are_named() {
+        let mut case = healthy();
+        case.database("app").code_authors.push("app".into());
+        case.expect("apply-privileges", Note, "can run code as superuser: app");
+        let mut case = healthy();
+        case.database("app").applied_functions.push("public.f(integer) (owner app)".into());
+        case.expect("apply-privileges", Note, "public.f(integer) (owner app)");
+    }
+}

@@ -1,0 +1,55 @@
+//! Every place that can delete data is listed in `deletion_sites.txt`, with what protects the data.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+/// The calls and statements that remove or overwrite directories, databases, rows, large objects or a slot's changes.
+const DELETIONS: &str = "remove_dir_all(|data_dir::remove(|\"--delete\"|DROP DATABASE |DROP TABLE |DROP SCHEMA |DROP OWNED BY|\
+    TRUNCATE |DELETE FROM |empty_without_checks(|establish(|lo_unlink(|large_objects::unlink(|large_objects::replace(|\
+    pg_drop_replication_slot(|slots::drop(|pg_replication_slot_advance(|advance_one(|pg_logical_slot_get_";
+
+/// How often each file has one of them, outside comments and tests.
+fn sites(root: &Path) -> Result<BTreeMap<String, usize>> {
+    let mut paths =
+        Vec::from(["agent/src", "cli/src", "common/src", "coordinator/src"].map(|name| root.join(name)));
+    let mut found = BTreeMap::new();
+    while let Some(path) = paths.pop() {
+        let name = path.strip_prefix(root)?.display().to_string();
+        if path.is_dir() {
+            for entry in std::fs::read_dir(&path)? {
+                paths.push(entry?.path());
+            }
+        } else if path.extension().is_some_and(|kind| kind == "rs" || kind == "sql") && !name.contains("test")
+        {
+            let text = std::fs::read_to_string(&path)?;
+            let lines = text.split("#[cfg(test)]\nmod tests").take(1).flat_map(str::lines).map(str::trim);
+            let code =
+                String::from_iter(lines.filter(|line| !line.starts_with("//") && !line.starts_with("--")));
+            let count: usize = DELETIONS.split('|').map(|call| code.matches(call).count()).sum();
+            found.extend((count > 0).then_some((name, count)));
+        }
+    }
+    Ok(found)
+}
+
+#[test]
+fn no_deletion_is_added_without_its_protection() -> Result<()> {
+    let mut found = sites(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
+    let mut gone = Vec::new();
+    for line in
+        include_str!("deletion_sites.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
+        let (count, file) = line.split_once(' ').context(line)?;
+        match found.get(file) {
+            Some(actual) if actual.to_string() == count => drop(found.remove(file)),
+            _ => gone.push(line),
+        }
+    }
+    ensure!(
+        found.is_empty() && gone.is_empty(),
+        "found {found:#?} instead of {gone:#?}: use a gate, then update docs/deletions.md and deletion_sites.txt"
+    );
+    Ok(())
+}
