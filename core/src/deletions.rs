@@ -62,7 +62,11 @@ pub fn extent(before: &Operation, after: &Operation) -> Extent {
 
 /// Whether the new cluster has got the idle slots that record its local writes.
 pub fn is_monitored(operation: &Operation) -> bool {
-    operation.traffic.count > 0 || has_started(operation, |kind| matches!(kind, Kind::KeepTraffic(_)))
+    operation.traffic.count > 0
+        || has_started(
+            operation,
+            |kind| matches!(kind, Kind::KeepTraffic(keep) if keep.side == Side::New.message()),
+        )
 }
 
 fn has_started(operation: &Operation, is_wanted: impl Fn(&Kind) -> bool) -> bool {
