@@ -26,6 +26,7 @@ pub mod relink;
 pub mod report;
 pub mod resync;
 pub mod run;
+pub mod saving;
 pub mod server;
 pub mod state;
 pub mod step;

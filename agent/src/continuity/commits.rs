@@ -9,6 +9,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
 
 use super::Attachment;
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext, required};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{program, upstream};
@@ -37,13 +38,14 @@ pub(super) async fn first_missing(
     let (trailing, ignored) = (literal(&trailing_slot(&slot.slot)), literal(row.get::<_, &str>(0)));
     let (publication, schema) =
         (literal(&ident(&of.request.publication)), literal(schema_of(&of.request.subscription)));
+    let advance = Statement::AdvanceSlot.sql(Evidence::Scratch);
     // The messages of pgoutput are Commit (67), Insert (73), Update (85), Delete (68) and Truncate (84). Of the changes
     // in pgleap's schema only DDL counts; others may write nothing. No value fails to convert to SQL_ASCII.
     let decode = format!(
         "SET client_encoding = 'SQL_ASCII'; WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
            ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
            FROM pg_copy_logical_replication_slot({trailing}, ('pgleap_' || pg_backend_pid() || '_check')::name, true) AS c, \
-             pg_replication_slot_advance(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
+             {advance}(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
              pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', 'publication_names', {publication}) AS m), \
          commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn FROM messages \
            LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace GROUP BY xid::text \

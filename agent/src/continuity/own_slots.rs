@@ -7,6 +7,7 @@ use pgleap_common::statements;
 use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::Side;
 
+use crate::deletions::Evidence;
 use crate::error::{Result, WithContext, required};
 use crate::fence;
 use crate::pg::slots;
@@ -51,7 +52,7 @@ pub async fn maintain(
             );
             database.batch_execute(&gap).await.with_context(context)?;
         }
-        slots::drop(&session, &own.slot).await?;
+        slots::drop(&session, &own.slot, Evidence::RowsRemain).await?;
         let create = statements::create_slot(&own.slot, PgVersion(node.major).has(Feature::FailoverSlots));
         database
             .batch_execute(&format!("SET statement_timeout = '20s'; {create}"))

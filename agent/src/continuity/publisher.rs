@@ -10,6 +10,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Subscribe};
 use serde::Deserialize;
 
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, required};
 use crate::pg::sql::{ident, literal};
 use crate::pg::upstream;
@@ -130,8 +131,9 @@ impl<'a> Publisher<'a> {
 
     /// Advances the slot to the slowest stream, unless one of theirs is missing.
     pub async fn follow_streams(&self, count: u32) -> Result<()> {
+        let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!(
-            "SELECT count(pg_replication_slot_advance(slot_name, lsn)) FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
+            "SELECT count({advance}(slot_name, lsn)) FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
              HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND NOT active AND confirmed_flush_lsn < lsn",
             self.streams(),
             usable(&self.slot.slot)
@@ -141,8 +143,9 @@ impl<'a> Publisher<'a> {
 
     /// Drops the slots of streams that have been folded.
     pub async fn drop_streams(&self) -> Result<()> {
+        let drop = Statement::DropSlot.sql(Evidence::Scratch);
         let sql = format!(
-            "SELECT count(CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE nullif(pg_drop_replication_slot(slot_name)::text, '') END) FROM {}",
+            "SELECT count(CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE nullif({drop}(slot_name)::text, '') END) FROM {}",
             self.streams()
         );
         self.until_none(&sql).await
@@ -202,15 +205,14 @@ fn usable(name: &str) -> String {
 }
 
 fn advance(name: &str, to: Lsn) -> String {
+    let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
     format!(
-        "SELECT count(pg_replication_slot_advance(slot_name, '{to}')) FROM {} AND confirmed_flush_lsn < '{to}'",
+        "SELECT count({advance}(slot_name, '{to}')) FROM {} AND confirmed_flush_lsn < '{to}'",
         usable(name)
     )
 }
 
 fn drop_slot(name: &str) -> String {
-    format!(
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",
-        literal(name)
-    )
+    let drop = Statement::DropSlot.sql(Evidence::RowsRemain);
+    format!("SELECT {drop}(slot_name) FROM pg_replication_slots WHERE slot_name = {}", literal(name))
 }

@@ -7,6 +7,7 @@ use tokio_postgres::types::Json;
 
 use super::target::failure;
 use super::wave::Wave;
+use crate::deletions::Evidence;
 use crate::error::{Result, WithContext};
 use crate::pg::sql;
 use crate::switchover::handover::{BATCH_OBJECTS, Link, copy_large_objects};
@@ -55,7 +56,7 @@ impl Wave<'_> {
         let session = self.target.session().await?;
         session.forget_prepared();
         session.batch_execute("BEGIN").await.map_err(failure)?;
-        copy_large_objects(link, &session, self.target.database, oids).await?;
+        copy_large_objects(link, &session, self.target.database, oids, Evidence::Unused).await?;
         session.batch_execute("COMMIT").await.map_err(failure)?;
         let size = session
             .query_one(

@@ -21,6 +21,7 @@ use pgleap_proto::traffic::SideDatabase;
 use tokio_postgres::Row;
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::monitor::Monitor;
 use crate::pg::sql::{self, Session, ident};
@@ -255,7 +256,7 @@ impl<'a> Database<'a> {
         // Trailing slots are created under the same lock.
         let _held = fence::hold(self.node()).await;
         for slot in self.guarded_slots() {
-            slots::drop(server, &slot.name).await?;
+            slots::drop(server, &slot.name, Evidence::RowsRemain).await?;
         }
         wal_guard::forget(&self.cx, self.node(), &self.guarded_slots())
     }

@@ -8,13 +8,14 @@ use pgleap_proto::traffic::SchemaRequest;
 
 use super::{Database, refusal};
 use crate::copy::schema;
-use crate::deletions::{Data, Evidence, Gate};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext, required};
 use crate::globals::Problem;
 use crate::monitor::{self, resync};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{ddl, labels, slots, subscriptions};
 use crate::resync::{Resync, gap};
+use crate::saving::{Data, Saver};
 use crate::switchover::handover::Link;
 use crate::switchover::unmonitored_writes;
 use crate::validate::record;
@@ -77,7 +78,8 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     session.execute(&tasks, &[&dump.outlines]).await.with_context(|| database.context())?;
     // Extensions may have filled their tables.
     let release = format!(
-        "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object('released', '') WHERE tag = 'RESYNC'"
+        "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object({}, '') WHERE tag = 'RESYNC'",
+        Statement::ReleaseTable.sql(Evidence::Unused)
     );
     database.execute(&session, &release).await?;
     ddl::mute_triggers(&session, &view.cluster.tag, true).await?;
@@ -190,8 +192,8 @@ fn epoch_key(database: &Database<'_>) -> String {
     format!("epoch {}", temporary_name(database))
 }
 
-/// Takes the copy through the gate. One that cannot be saved stays, and admits only superusers.
-async fn release(database: &Database<'_>, server: &Session) -> Result<()> {
+/// Saves the copy if it may have data of its own. One that cannot be saved stays, and admits only superusers.
+async fn release(database: &Database<'_>, server: &Session) -> Result<Evidence> {
     let (Database { cx, view, request, .. }, name) = (database, temporary_name(database));
     let created = labels::get(server, &epoch_key(database)).await?.unwrap_or(0);
     let is_copy =
@@ -199,8 +201,8 @@ async fn release(database: &Database<'_>, server: &Session) -> Result<()> {
     if !is_copy {
         database.execute(server, &format!("ALTER DATABASE {} CONNECTION LIMIT 0", ident(name))).await?;
     }
-    let (gate, data) = (Gate::new(&cx.config, &cx.operation), Data::Database(database.name()));
-    gate.pass((view.node(), name), data, is_copy.then_some(Evidence::Replicated)).await.map(drop).map_err(
+    let (saver, data) = (Saver::new(&cx.config, &cx.operation), Data::Database(database.name()));
+    saver.pass((view.node(), name), data, is_copy.then_some(Evidence::Replicated)).await.map(|(evidence, _)| evidence).map_err(
         |error| {
             error
                 .with_detail(format!("It is kept as database \"{name}\" on node {}.", view.node().name))
@@ -220,15 +222,21 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
         labels::put(server, &epoch_key(database), &u64::MAX).await?;
     }
     database.drop_slots(server).await?;
-    // The gate cannot read a closed database.
-    let open = "UPDATE pg_database SET datallowconn = true WHERE datname::text = $1 AND NOT datallowconn";
-    server.execute(open, &[&name]).await.with_context(|| database.context())?;
-    for name in sql::existing(view.node(), &[name.to_owned()]).await? {
-        subscriptions::drop_without_slot(&sql::connect(view.node(), &name).await?, view.subscription())
+    let exists = "SELECT FROM pg_database WHERE datname::text = $1 AND datconnlimit <> -2";
+    let evidence = if server.execute(exists, &[&name]).await.with_context(|| database.context())? > 0 {
+        database
+            .execute(
+                server,
+                &format!("ALTER DATABASE {} ALLOW_CONNECTIONS true IS_TEMPLATE false", ident(name)),
+            )
             .await?;
-        database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(&name))).await?;
-        Box::pin(release(database, server)).await?;
-    }
+        subscriptions::drop_without_slot(&sql::connect(view.node(), name).await?, view.subscription())
+            .await?;
+        Box::pin(release(database, server)).await?
+    } else {
+        // An interrupted drop leaves an invalid database.
+        Evidence::Scratch
+    };
     let force = if server.version().has(Feature::ForcedDrop) {
         "WITH (FORCE)"
     } else {
@@ -239,5 +247,7 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
         database.execute(server, &terminate).await?;
         ""
     };
-    database.execute(server, &format!("DROP DATABASE IF EXISTS {} {force}", ident(name))).await
+    database
+        .execute(server, &format!("{} {} {force}", Statement::DropDatabase.sql(evidence), ident(name)))
+        .await
 }

@@ -14,6 +14,7 @@ use pgleap_proto::step::KeepTraffic;
 
 use super::nodes::MonitoredNode;
 use crate::continuity::own_slots;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, WithContext};
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
@@ -78,7 +79,7 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     for name in &names(Path::new(&node.data_dir), record)? {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
-            slots::drop(&session, name).await?;
+            slots::drop(&session, name, Evidence::RowsRemain).await?;
             dropped.push(name.clone());
         }
     }

@@ -9,19 +9,13 @@ use pgleap_proto::node::Node;
 
 use super::ctl::{self, ServerState};
 use crate::config::AgentConfig;
+pub use crate::deletions::entries;
+use crate::deletions::{self, Evidence};
 use crate::error::{Result, StepError, WithContext};
 use crate::host::durable;
 
 /// Written first and removed last, so that the remains of an interrupted removal are recognized.
 const REMOVING: &str = "pgleap.removing";
-
-/// The paths in a directory. A missing one has none.
-pub fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
-    }
-}
 
 /// Whether the node's data directory is empty or missing.
 pub fn is_empty(node: &Node) -> Result<bool> {
@@ -100,7 +94,7 @@ pub fn shared_path(node: &Node, kept: &Node) -> io::Result<Option<PathBuf>> {
 }
 
 /// Removes the data directory of a stopped node, its WAL and its files in tablespaces.
-pub async fn remove(config: &AgentConfig, node: &Node) -> Result<()> {
+pub async fn remove(config: &AgentConfig, node: &Node, evidence: Evidence) -> Result<()> {
     let context = || format!("could not remove the data of node {} in \"{}\"", node.name, node.data_dir);
     if is_empty(node)? {
         return Ok(());
@@ -116,9 +110,8 @@ pub async fn remove(config: &AgentConfig, node: &Node) -> Result<()> {
         durable::write(&marker, b"")?;
         // Without this file, no server starts with a part of the data.
         durable::remove(&data_dir.join("PG_VERSION"))?;
-        for path in outside.iter().chain(&entries(&data_dir)?).filter(|path| **path != marker) {
-            if path.symlink_metadata()?.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
-        }
+        outside.iter().try_for_each(|path| deletions::remove(path, evidence))?;
+        deletions::empty(&data_dir, &[REMOVING], evidence)?;
         durable::remove(&marker)?;
         // A mount point or a link stays.
         let _ = fs::remove_dir(&data_dir);

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use tokio_postgres::Row;
 
 use super::sql::{Session, ident, literal};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 
 /// The object `m` and its comment `d`.
@@ -102,13 +103,14 @@ enum Privilege {
 }
 
 /// Removes those of the objects that exist.
-pub async fn unlink(session: &Session, oids: &[u32]) -> Result<()> {
-    let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
-    session.fetch(sql, &[&oids]).await.map(drop).with_context(|| "could not remove large objects")
+pub async fn unlink(session: &Session, oids: &[u32], evidence: Evidence) -> Result<()> {
+    let unlink = Statement::UnlinkLargeObject.sql(evidence);
+    let sql = format!("SELECT {unlink}(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)");
+    session.fetch(&sql, &[&oids]).await.map(drop).with_context(|| "could not remove large objects")
 }
 
 /// Creates or replaces an object, without contents.
-pub async fn replace(session: &Session, object: &LargeObject) -> Result<()> {
+pub async fn replace(session: &Session, object: &LargeObject, evidence: Evidence) -> Result<()> {
     let oid = object.oid;
     let context = || format!("could not create large object {oid}");
     let Attributes { owner, comment, grants } =
@@ -125,7 +127,7 @@ pub async fn replace(session: &Session, object: &LargeObject) -> Result<()> {
         }
     }
     sql.extend(comment.map(|comment| format!("COMMENT ON LARGE OBJECT {oid} IS {}", literal(&comment))));
-    unlink(session, &[oid]).await?;
+    unlink(session, &[oid], evidence).await?;
     session.batch_execute(&sql).await.with_context(context)
 }
 

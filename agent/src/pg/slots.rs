@@ -10,6 +10,7 @@ use pgleap_proto::agent::SlotPosition;
 use tokio_postgres::Row;
 
 use super::sql::{self, Session};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::wait::Wait;
 
@@ -121,15 +122,15 @@ pub async fn check_free(session: &Session, needed: usize) -> Result<()> {
 
 /// Drops a slot, and terminates the process that still uses it. Succeeds if there is no such slot.
 /// Its copies for streams and prefetching go first.
-pub async fn drop(session: &Session, name: &str) -> Result<()> {
+pub async fn drop(session: &Session, name: &str, evidence: Evidence) -> Result<()> {
     let copies = "SELECT slot_name::text FROM pg_replication_slots s WHERE substring(slot_name FROM '^(pgleap_.*)_(?:s[0-9]+of|p)[0-9]+$') = $1 \
                   AND NOT (pg_is_in_recovery() AND to_jsonb(s) @> '{\"synced\": true}')";
     for row in
         session.fetch(copies, &[&name]).await.with_context(|| "could not list the replication slots")?
     {
-        drop_one(session, row.get(0)).await?;
+        drop_one(session, row.get(0), evidence).await?;
     }
-    drop_one(session, name).await
+    drop_one(session, name, evidence).await
 }
 
 /// Gives each slot the position of its slowest stream, and leaves the streams' slots out.
@@ -146,7 +147,7 @@ pub fn by_database(all: &[SlotPosition]) -> Vec<SlotPosition> {
     .collect()
 }
 
-async fn drop_one(session: &Session, name: &str) -> Result<()> {
+async fn drop_one(session: &Session, name: &str, evidence: Evidence) -> Result<()> {
     let wait = Wait::of(RELEASE_TIMEOUT);
     loop {
         let Some(current) = find(session, name).await? else { return Ok(()) };
@@ -158,7 +159,10 @@ async fn drop_one(session: &Session, name: &str) -> Result<()> {
                 })?;
             }
             None => {
-                match session.execute("SELECT pg_drop_replication_slot($1)", &[&name]).await {
+                match session
+                    .execute(&format!("SELECT {}($1)", Statement::DropSlot.sql(evidence)), &[&name])
+                    .await
+                {
                     Ok(_) => return Ok(()),
                     // Another session has dropped the slot or uses it since the last check, so this checks
                     // again.

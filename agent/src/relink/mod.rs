@@ -16,7 +16,6 @@ pub mod command;
 pub mod compare;
 pub mod destination;
 pub mod digest;
-pub mod directories;
 pub mod filters;
 pub mod layout;
 pub mod manifest;

@@ -50,7 +50,7 @@ impl Resync<'_> {
         let is_named = |task: &Task| named.contains(&(task.database.clone(), task.table.clone()));
         let copied = self.copy(&databases, is_named).await?;
         let mut output = self.compare(&databases, copied, true).await?;
-        output.notes.extend(self.gate().saved(started)?.map(|saved| saved.description));
+        output.notes.extend(self.saver().saved(started)?.map(|saved| saved.description));
         Ok(output)
     }
 

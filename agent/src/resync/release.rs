@@ -1,12 +1,13 @@
-//! Takes stale tables through [`Gate`] before they are emptied. The fact `released` of a task records that, until
+//! Takes stale tables through [`Saver`] before they are emptied. The fact `released` of a task records that, until
 //! another gap opens. These statements work with every version of the installed SQL.
 
 use pgleap_proto::states::LossKind;
 
 use super::Resync;
 use super::tasks::Tasks;
-use crate::deletions::{Data, Evidence, Gate};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, required};
+use crate::saving::{Data, Saver};
 
 /// The most tables that a refusal names.
 const MAX_NAMED: usize = 20;
@@ -18,7 +19,7 @@ const DUE: &str = "SELECT facts ->> 'token', relation::regclass::text, coalesce(
     FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation, {schema}.gap() AS gap \
     WHERE is_pending AND step = 'stale' AND facts ->> 'released' IS DISTINCT FROM coalesce(gap ->> 'token', '')";
 
-const RELEASE: &str = "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object('released', $2::text) \
+const RELEASE: &str = "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object({released}, $2::text) \
     WHERE outcome <> 'done' AND facts ->> 'token' = $1";
 
 const FAIL: &str = "SELECT {schema}.fail_task(id, $2) FROM {schema}.tasks() WHERE facts ->> 'token' = $1";
@@ -33,8 +34,8 @@ fn consent(database: &str, table: &str) -> String {
 }
 
 impl Resync<'_> {
-    pub(super) fn gate(&self) -> Gate {
-        Gate::new(self.compare.config, self.compare.operation)
+    pub(super) fn saver(&self) -> Saver {
+        Saver::new(self.compare.config, self.compare.operation)
     }
 
     /// Refuses tables that are too large to save, before an operator's request makes them stale.
@@ -43,7 +44,7 @@ impl Resync<'_> {
         for row in tasks.query(NAMED, &[&outlines]).await? {
             let (table, consent) = (row.get(0), consent(&tasks.database, row.get(0)));
             if !accepted.contains(&consent)
-                && let Err(error) = self.gate().check_size(&tasks.session, Data::Table(table)).await
+                && let Err(error) = self.saver().check_size(&tasks.session, Data::Table(table)).await
             {
                 first.get_or_insert(error.context(format!("cannot resynchronize table {table}")));
                 needed.push(consent);
@@ -67,14 +68,15 @@ impl Resync<'_> {
                 Some(_) => continue,
                 None => (!row.get::<_, bool>(3)).then_some(Evidence::Replicated),
             };
-            match Box::pin(self.gate().pass((node, database), Data::Table(table), evidence)).await {
-                Ok(file) => {
+            match Box::pin(self.saver().pass((node, database), Data::Table(table), evidence)).await {
+                Ok((evidence, file)) => {
                     if let Some(file) = file {
                         let line =
                             format!("saved table {table} in \"{}\" on host {}", file.display(), node.host);
                         self.compare.report.log("pgleap", line);
                     }
-                    tasks.query(RELEASE, &[&token, &gap]).await?
+                    let sql = RELEASE.replace("{released}", Statement::ReleaseTable.sql(evidence));
+                    tasks.query(&sql, &[&token, &gap]).await?
                 }
                 Err(error) if is_permanent(&error) => {
                     let reason =

@@ -10,13 +10,13 @@ use super::handover::overwrite;
 use super::view::View;
 use super::{advance_idle, unmonitored_writes};
 use crate::config::AgentConfig;
-use crate::deletions::Gate;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{large_objects, unlogged};
+use crate::saving::Saver;
 
-/// Each database, whether it is an open template, whether it has subscription `$1`, and whether the gate keeps it.
+/// Each database, whether it is an open template, whether it has subscription `$1`, and whether it is kept until it is saved.
 const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \
     EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1), datconnlimit = 0 \
     FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1";
@@ -33,8 +33,8 @@ const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' AND NOT facts ? 'is_
 /// What cannot be inspected is part of the result, and hides nothing else.
 pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Result<Vec<OnlyCopy>> {
     if query.saved {
-        let gate = Gate::new(config, &required(&query.cluster, "cluster")?.operation);
-        return gate.saved(std::time::UNIX_EPOCH).map(Vec::from_iter);
+        let saver = Saver::new(config, &required(&query.cluster, "cluster")?.operation);
+        return saver.saved(std::time::UNIX_EPOCH).map(Vec::from_iter);
     }
     let view = &View::of(config, query.cluster.clone(), query.side)?;
     let mut found = Vec::new();

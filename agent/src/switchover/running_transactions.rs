@@ -6,6 +6,7 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
@@ -41,7 +42,8 @@ pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
     }
     session.batch_execute("SET statement_timeout = 0").await.with_context(context)?;
     let drop = format!(
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name::text = {name}"
+        "SELECT {}(slot_name) FROM pg_replication_slots WHERE slot_name::text = {name}",
+        Statement::DropSlot.sql(Evidence::Scratch)
     );
     session.batch_execute(&drop).await.with_context(context)
 }

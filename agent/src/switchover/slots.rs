@@ -12,6 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::sessions::{Database, Sessions, make_durable};
 use super::view::View;
 use super::{local_writes, own_subscriptions, reconcile, standbys};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence;
 use crate::pg::slots::{self, Slot};
@@ -266,9 +267,6 @@ pub(super) async fn marker_position(view: &View, database: &Database, row: &str)
     Ok(found.map_or(Lsn::INVALID, |found| Lsn(found.get::<_, i64>(0).cast_unsigned())))
 }
 
-const ADVANCE: &str =
-    "SELECT end_lsn::text AS lsn FROM pg_replication_slot_advance($1::text::name, $2::text::pg_lsn)";
-
 /// Moves one slot to a position. The caller has to hold the lock on the node, since other tasks use its slots
 /// now and then.
 pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn) -> Result<SlotAt> {
@@ -285,7 +283,9 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
     let reached = {
         // Uses the position that was read while the node was fenced, and not one that the server finds later.
         let position = position.to_string();
-        let row = database.session.fetch_one(ADVANCE, &[&name, &position]).await;
+        let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
+        let sql = format!("SELECT end_lsn::text AS lsn FROM {advance}($1::text::name, $2::text::pg_lsn)");
+        let row = database.session.fetch_one(&sql, &[&name, &position]).await;
         sql::lsn(&row.with_context(context)?, "lsn")?
     };
     if reached < position {

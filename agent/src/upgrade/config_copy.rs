@@ -11,6 +11,7 @@ use pgleap_proto::node::Node;
 use super::facts;
 use super::new_dir::{copy_included, copy_tree, remove_tree, sync_tree};
 use super::settings::line;
+use crate::deletions::Evidence;
 use crate::error::{Result, WithContext};
 use crate::pg::sql::Session;
 
@@ -54,7 +55,7 @@ fn copy_path(node: &Node, slot: &str) -> PathBuf {
 /// copy is complete as soon as its directory has its name.
 pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) -> Result<()> {
     let (to, unfinished) = (copy_path(node, slot), copy_path(node, &format!("{slot}.tmp")));
-    remove_tree(&unfinished)?;
+    remove_tree(&unfinished, Evidence::Scratch)?;
     let context =
         || format!("could not copy the configuration of node {} to \"{}\"", node.name, to.display());
     crate::host::durable::private_directory(&unfinished).with_context(context)?;
@@ -66,7 +67,7 @@ pub async fn put(node: &Node, session: &Session, outside: &Outside, slot: &str) 
     let text: String = settings.map(|one| line(&one.name, &one.value)).collect();
     std::fs::write(unfinished.join("postgresql.conf"), text).with_context(context)?;
     sync_tree(&unfinished)?;
-    remove_tree(&to)?;
+    remove_tree(&to, Evidence::Scratch)?;
     std::fs::rename(&unfinished, &to).with_context(context)?;
     crate::host::durable::sync_parent(&to).with_context(context)
 }
@@ -96,15 +97,15 @@ pub fn install(node: &Node, slot: &str) -> Result<bool> {
 pub fn remove(node: &Node, slot: Option<&str>) -> Result<()> {
     let all = Path::new(&node.data_dir).join(DIRECTORY);
     if let Some(slot) = slot {
-        remove_tree(&copy_path(node, slot))?;
-        remove_tree(&copy_path(node, &format!("{slot}.tmp")))?;
+        remove_tree(&copy_path(node, slot), Evidence::Scratch)?;
+        remove_tree(&copy_path(node, &format!("{slot}.tmp")), Evidence::Scratch)?;
         // Other standbys may need theirs.
         let left = std::fs::read_dir(&all).is_ok_and(|mut entries| entries.next().is_some());
         if left {
             return Ok(());
         }
     }
-    remove_tree(&all)
+    remove_tree(&all, Evidence::Scratch)
 }
 
 /// As [`put`] for a node on this host, if its configuration is outside its data directory.

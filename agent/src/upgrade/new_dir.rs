@@ -12,6 +12,7 @@ use pgleap_proto::node::Node;
 
 use super::marker::{Marker, Stage};
 use crate::context::Context;
+use crate::deletions::{self, Evidence};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::jobs::JobStatus;
 use crate::pg::hba;
@@ -115,7 +116,7 @@ pub async fn initdb(cx: &Context, node: &Node, marker: &Marker) -> Result<PathBu
     if cx.jobs.status(JOB)? == JobStatus::Running {
         cx.jobs.stop(JOB).await?;
     }
-    wipe(data_dir, &[crate::pg::marker::FILE, SAVED])?;
+    wipe(data_dir, &[crate::pg::marker::FILE, SAVED], Evidence::Unused)?;
     let staging = data_dir.join(STAGING);
     let initdb = program(node, "initdb").arg("-D").arg(staging.to_string_lossy());
     cx.jobs.run(JOB, &initdb.args(marker.initdb.clone())).await.map_err(|error| {
@@ -158,7 +159,7 @@ pub async fn recreate(cx: &Context, node: &Node, marker: &mut Marker) -> Result<
     if marker.stage != Some(Stage::Initdb) {
         // Removes an older copy: the configuration in the directory is complete, and it may have been edited
         // since.
-        remove_tree(&data_dir.join(SAVED))?;
+        remove_tree(&data_dir.join(SAVED), Evidence::Scratch)?;
     }
     save_configuration(data_dir)?;
     marker.advance(data_dir, Stage::Initdb)?;
@@ -166,7 +167,7 @@ pub async fn recreate(cx: &Context, node: &Node, marker: &mut Marker) -> Result<
     copy_tree(&data_dir.join(SAVED), &staging)?;
     sync_tree(&staging)?;
     finish(node, marker)?;
-    remove_tree(&data_dir.join(SAVED))
+    remove_tree(&data_dir.join(SAVED), Evidence::Scratch)
 }
 
 /// Copies the configuration files to [`SAVED`], once. An existing copy is complete.
@@ -176,7 +177,7 @@ fn save_configuration(data_dir: &Path) -> Result<()> {
         return Ok(());
     }
     let temporary = data_dir.join(format!("{SAVED}.tmp"));
-    remove_tree(&temporary)?;
+    remove_tree(&temporary, Evidence::Scratch)?;
     let context = || format!("could not save the configuration of \"{}\"", data_dir.display());
     crate::host::durable::private_directory(&temporary).with_context(context)?;
     for entry in std::fs::read_dir(data_dir).with_context(context)? {
@@ -274,30 +275,15 @@ pub(super) fn sync_tree(directory: &Path) -> Result<()> {
 }
 
 /// Removes everything in a directory except the named entries.
-fn wipe(directory: &Path, keep: &[&str]) -> Result<()> {
-    let context = || format!("could not empty \"{}\"", directory.display());
-    for entry in std::fs::read_dir(directory).with_context(context)? {
-        let entry = entry.with_context(context)?;
-        if keep.iter().any(|name| *name == entry.file_name()) {
-            continue;
-        }
-        if entry.file_type().with_context(context)?.is_dir() {
-            std::fs::remove_dir_all(entry.path()).with_context(context)?;
-        } else {
-            std::fs::remove_file(entry.path()).with_context(context)?;
-        }
-    }
-    Ok(())
+pub fn wipe(directory: &Path, keep: &[&str], evidence: Evidence) -> Result<()> {
+    deletions::empty(directory, keep, evidence)
+        .with_context(|| format!("could not empty \"{}\"", directory.display()))
 }
 
 /// Removes a directory and its content. Succeeds if there is none.
-pub fn remove_tree(directory: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(directory) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            Err(e).with_context(|| format!("could not remove \"{}\"", directory.display()))
-        }
-        _ => Ok(()),
-    }
+pub fn remove_tree(directory: &Path, evidence: Evidence) -> Result<()> {
+    deletions::remove(directory, evidence)
+        .with_context(|| format!("could not remove \"{}\"", directory.display()))
 }
 
 /// Removes what this operation has created, and nothing else. Removes the ownership file last, so that after
@@ -308,7 +294,7 @@ pub async fn remove(cx: &Context, node: &Node) -> Result<()> {
         return Ok(());
     };
     cx.jobs.stop(JOB).await?;
-    wipe(data_dir, &[crate::pg::marker::FILE])?;
+    wipe(data_dir, &[crate::pg::marker::FILE], Evidence::Command)?;
     crate::host::durable::remove(&data_dir.join(crate::pg::marker::FILE))
         .with_context(|| format!("could not remove the ownership file from \"{}\"", data_dir.display()))?;
     for directory in marker.made.iter().rev() {
@@ -345,14 +331,5 @@ mod tests {
         std::fs::remove_file(data.join("pg_hba.conf")).unwrap();
         save_configuration(data).unwrap();
         assert!(saved("pg_hba.conf"));
-    }
-
-    #[test]
-    fn wipes_all_but_what_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join("base")).unwrap();
-        std::fs::write(dir.path().join("keep"), "").unwrap();
-        wipe(dir.path(), &["keep"]).unwrap();
-        assert!(dir.path().join("keep").exists() && !dir.path().join("base").exists());
     }
 }

@@ -10,6 +10,7 @@ use pgleap_proto::node::Node;
 
 use super::evidence;
 use crate::context::Context;
+use crate::deletions::{self, Evidence};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::jobs::JobStatus;
 use crate::host::program::Program;
@@ -90,7 +91,7 @@ pub fn work_dir(cx: &Context) -> Result<PathBuf> {
 /// Removes the working directory, and the operation's directory if it is empty.
 pub fn remove_work_dir(cx: &Context) {
     let operation = cx.config.state_dir.join("work").join(&cx.operation);
-    let _ = std::fs::remove_dir_all(operation.join(&cx.step));
+    let _ = deletions::remove(&operation.join(&cx.step), Evidence::Scratch);
     let _ = std::fs::remove_dir(operation);
 }
 

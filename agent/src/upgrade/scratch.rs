@@ -10,6 +10,7 @@ use pgleap_proto::node::Node;
 
 use super::{new_dir, socket_dir};
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Result, WithContext};
 use crate::host::program::Program;
 use crate::pg::ctl::{self, StopMode};
@@ -129,7 +130,7 @@ impl Scratch {
     /// has left.
     pub async fn remove(&self, cx: &Context) -> Result<()> {
         self.empty(cx).await?;
-        new_dir::remove_tree(&self.directory)?;
+        new_dir::remove_tree(&self.directory, Evidence::Scratch)?;
         socket_dir::remove(cx, SOCKET_PURPOSE);
         Ok(())
     }
@@ -138,7 +139,7 @@ impl Scratch {
     pub async fn empty(&self, cx: &Context) -> Result<()> {
         cx.jobs.stop_all().await?;
         ctl::manager(&self.node).stop(StopMode::Immediate).await?;
-        new_dir::remove_tree(self.data_dir())
+        new_dir::remove_tree(self.data_dir(), Evidence::Scratch)
     }
 
     fn data_dir(&self) -> &std::path::Path {

@@ -4,6 +4,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::context::Context;
+use crate::deletions::{self, Evidence};
 use crate::error::{Code, Result, StepError, WithContext};
 
 /// Longest directory that leaves room for `/.s.PGSQL.50432` in the 107 bytes of a socket address (`sun_path`,
@@ -32,7 +33,7 @@ pub fn make(cx: &Context, purpose: &str) -> Result<PathBuf> {
 pub fn remove(cx: &Context, purpose: &str) {
     let directory = path(&cx.config.state_dir, &format!("{}/{}/{purpose}", cx.operation, cx.step));
     // Leftover sockets do no harm, since the next run uses the same directory.
-    let _ = std::fs::remove_dir_all(directory);
+    let _ = deletions::remove(&directory, Evidence::Scratch);
 }
 
 fn path(state_dir: &Path, name: &str) -> PathBuf {

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::context::Context;
+use crate::deletions::{self, Evidence};
 use crate::error::{Result, WithContext};
 
 /// The tablespaces of a data directory: the targets of the links in `pg_tblspc`, with their OIDs as names.
@@ -46,7 +47,7 @@ pub fn of_major(locations: &[(String, PathBuf)], major: u32) -> Result<Vec<PathB
 
 /// Removes the directories that `pg_upgrade` has created for the new major in the seed's tablespaces. Their
 /// hard links disappear, and the old major's files stay.
-pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32) -> Result<()> {
+pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32, evidence: Evidence) -> Result<()> {
     if !seed_data_dir.join("pg_tblspc").exists() {
         return Ok(());
     }
@@ -54,7 +55,7 @@ pub fn remove_of_major(cx: &Context, seed_data_dir: &Path, major: u32) -> Result
     for directory in of_major(&existing, major)? {
         cx.confine(&directory.to_string_lossy())?;
         cx.report.log("pgleap", format!("removing \"{}\"", directory.display()));
-        std::fs::remove_dir_all(&directory)
+        deletions::remove(&directory, evidence)
             .with_context(|| format!("could not remove \"{}\"", directory.display()))?;
     }
     Ok(())

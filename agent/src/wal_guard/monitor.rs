@@ -15,6 +15,7 @@ use super::reading::{Reading, Role, read, role, wal_directory};
 use super::trailing_slots;
 use super::{GuardedSlots, change};
 use crate::config::AgentConfig;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result};
 use crate::fence::hold;
 use crate::host::mounts::{self, Space};
@@ -323,7 +324,7 @@ fn record_release(
 async fn drop_own(session: &Session, slot: &SlotState) -> Result<()> {
     match slots::find(session, &slot.name).await? {
         Some(found) if found.database == slot.database && !found.temporary => {
-            slots::drop(session, &slot.name).await
+            slots::drop(session, &slot.name, Evidence::RowsRemain).await
         }
         _ => Ok(()),
     }

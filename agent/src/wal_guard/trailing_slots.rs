@@ -11,6 +11,7 @@ use pgleap_proto::traffic::Side;
 use tokio::sync::watch::Sender;
 
 use super::{GuardedSlots, OwnSlot};
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::fence;
 use crate::fence::pause_window;
@@ -97,7 +98,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
                     copy.confirmed.is_valid() && main.confirmed.since(copy.confirmed) > max_trail
                 })
             {
-                slots::drop(&session, &copy.name).await?;
+                slots::drop(&session, &copy.name, Evidence::Scratch).await?;
             }
         }
         if let Some(trailing) = find(&own.name) {
@@ -105,7 +106,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             let is_useful = !trailing.is_lost() && main.is_some_and(is_near);
             // The slot is also missing for a moment while the subscriber rewinds it.
             if !is_useful && !is_being_rewound(&session, own).await? {
-                slots::drop(&session, &own.name).await?;
+                slots::drop(&session, &own.name, Evidence::Scratch).await?;
             }
         } else if main
             .is_some_and(|main| main.slowest(&all).active_pid.is_some() && main.confirmed.is_valid())

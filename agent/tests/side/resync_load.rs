@@ -253,7 +253,7 @@ fn load_leaves_no_slot_after_the_end_of_the_operation() {
 
         // Another load is due when the operation's slot is dropped.
         hold_load(&pair, Side::New, "s.m").await;
-        slots::drop(&session, &format!("{TAG}_0")).await.unwrap();
+        slots::drop(&session, &format!("{TAG}_0"), pgleap_agent::deletions::Evidence::Scratch).await.unwrap();
         set_facts(&pair, r#"{"load": "due"}"#);
         pair.old.sql("app", &format!("SELECT {TAG}.end_resyncs()"));
         resync_until(&pair, Side::New, "s.m", "the subscription is not connected").await;

@@ -1,4 +1,4 @@
-//! Every place that can delete data is listed in `deletion_sites.txt`, with what protects the data.
+//! No deletion bypasses `agent/src/deletions.rs`, except those that `deletion_sites.txt` explains.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,9 +6,9 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 /// The calls and statements that remove or overwrite directories, databases, rows, large objects or a slot's changes.
-const DELETIONS: &str = "remove_dir_all(|data_dir::remove(|\"--delete\"|DROP DATABASE |DROP TABLE |DROP SCHEMA |DROP OWNED BY|\
-    TRUNCATE |DELETE FROM |empty_without_checks(|establish(|lo_unlink(|large_objects::unlink(|large_objects::replace(|\
-    pg_drop_replication_slot(|slots::drop(|pg_replication_slot_advance(|advance_one(|pg_logical_slot_get_";
+const DELETIONS: &str = "remove_dir_all|\"--delete\"|DROP DATABASE |DROP TABLE |DROP SCHEMA |DROP OWNED BY|TRUNCATE |\
+    DELETE FROM |empty_without_checks(|establish(|object('released'|lo_unlink|pg_drop_replication_slot|\
+    DROP_REPLICATION_SLOT|pg_replication_slot_advance|pg_logical_slot_get_";
 
 /// How often each file has one of them, outside comments and tests.
 fn sites(root: &Path) -> Result<BTreeMap<String, usize>> {
@@ -35,7 +35,7 @@ fn sites(root: &Path) -> Result<BTreeMap<String, usize>> {
 }
 
 #[test]
-fn no_deletion_is_added_without_its_protection() -> Result<()> {
+fn no_deletion_bypasses_the_gate() -> Result<()> {
     let mut found = sites(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
     let mut gone = Vec::new();
     for line in
@@ -49,7 +49,7 @@ fn no_deletion_is_added_without_its_protection() -> Result<()> {
     }
     ensure!(
         found.is_empty() && gone.is_empty(),
-        "found {found:#?} instead of {gone:#?}: use a gate, then update docs/deletions.md and deletion_sites.txt"
+        "found {found:#?} instead of {gone:#?}: use agent/src/deletions.rs, and update docs/deletions.md"
     );
     Ok(())
 }

@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep};
 
 use self::output::{Output, worth_logging};
 use self::record::{Exit, Record};
+use crate::deletions::{self, Evidence};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::program::Program;
 use crate::report::Reporter;
@@ -204,12 +205,8 @@ impl Jobs {
                 )));
             }
         }
-        match fs::remove_dir_all(&self.directory) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(e).with_context(|| format!("could not remove directory \"{}\"", self.directory.display()))
-            }
-            _ => Ok(()),
-        }
+        deletions::remove(&self.directory, Evidence::Scratch)
+            .with_context(|| format!("could not remove directory \"{}\"", self.directory.display()))
     }
 
     /// Returns the supervisor if this call has started it; `None` if the job runs already.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
 use crate::definitions;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{identities, marker, slots, unlogged_sequences};
@@ -211,7 +212,7 @@ impl Step for CleanPromotedStep {
         }
         let session = sql::connect_any(self.node()?).await?;
         for slot in &inherited.slots {
-            slots::drop(&session, slot).await?;
+            slots::drop(&session, slot, Evidence::Unused).await?;
             cx.report.log("pgleap", format!("dropped inherited logical replication slot \"{slot}\""));
         }
         for database in &inherited.publications {

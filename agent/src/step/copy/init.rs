@@ -6,6 +6,7 @@ use pgleap_proto::step::{LogicalCopy, Output};
 use super::Request;
 use crate::context::Context;
 use crate::copy::configuration;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, WithContext, required};
 use crate::step::{Probe, Step, verify_by_probe, with_program_code};
 use crate::upgrade::marker::Stage;
@@ -45,7 +46,7 @@ impl Step for InitCopyStep {
         let request = Request::of(cx, &self.0)?;
         if request.probe(&[])? != Probe::Ready {
             request.kill().await?;
-            tablespaces::remove_of_major(cx, request.data_dir, request.node.major)?;
+            tablespaces::remove_of_major(cx, request.data_dir, request.node.major, Evidence::Command)?;
         }
         config_file::remove(cx, request.node)?;
         new_dir::remove(cx, request.node).await

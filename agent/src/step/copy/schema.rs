@@ -17,6 +17,7 @@ use crate::copy::schema;
 use crate::copy::source::Source;
 use crate::copy::target::Target;
 use crate::definitions::{self, Definitions};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, WithCode, WithContext, required};
 use crate::globals;
 use crate::host::durable;
@@ -145,7 +146,11 @@ impl Request<'_> {
                 ),
             )
             .await?;
-            execute(&server, &format!("DROP DATABASE IF EXISTS {database} WITH (FORCE)")).await
+            execute(
+                &server,
+                &format!("{} {database} WITH (FORCE)", Statement::DropDatabase.sql(Evidence::Unused)),
+            )
+            .await
         };
         drop(&new).await?;
         drop(&former).await?;

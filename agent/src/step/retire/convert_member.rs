@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use pgleap_proto::step::{ConvertMember, Output};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, required};
 use crate::patroni::{Daemon, check_config_dir, check_has_leader};
 use crate::pg::data_dir;
@@ -45,7 +46,7 @@ impl Step for ConvertMemberStep {
         check_has_leader(&cx.config, &self.0.new_members).await?;
         self.stop_monitor(cx).await?;
         old.leave(cx).await?;
-        data_dir::remove(&cx.config, member).await?;
+        data_dir::remove(&cx.config, member, Evidence::Command).await?;
         new.join(cx).await
     }
 
@@ -60,9 +61,9 @@ impl Step for ConvertMemberStep {
         if old.has_left() {
             check_has_leader(&cx.config, &self.0.old_members).await?;
             new.shut_down(cx).await?;
-            data_dir::remove(&cx.config, node).await?;
+            data_dir::remove(&cx.config, node, Evidence::Command).await?;
             if data_dir::is_being_removed(member) {
-                data_dir::remove(&cx.config, member).await?;
+                data_dir::remove(&cx.config, member, Evidence::Command).await?;
             }
         }
         old.join(cx).await

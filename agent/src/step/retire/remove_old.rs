@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use pgleap_proto::step::{Output, RemoveOld};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::data_dir;
@@ -48,7 +49,7 @@ impl Step for RemoveOldStep {
     async fn act(&self, cx: &Context) -> Result<()> {
         for old in &self.0.old {
             config_file::disable_start(cx, old)?;
-            data_dir::remove(&cx.config, old).await?;
+            data_dir::remove(&cx.config, old, Evidence::Command).await?;
             cx.report.log("pgleap", format!("removed \"{}\"", old.data_dir));
         }
         Ok(())

@@ -9,6 +9,7 @@ use pgleap_proto::step::{BorrowMember, Output};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::host::durable;
 use crate::patroni::{Daemon, check_has_leader};
@@ -105,7 +106,7 @@ impl Step for BorrowMemberStep {
         let (home, seed) = (Path::new(&member.data_dir), cx.confine(&node.data_dir)?);
         let context = || format!("could not return \"{}\" to \"{}\"", node.data_dir, member.data_dir);
         if data_dir::is_being_removed(node) {
-            data_dir::remove(&cx.config, node).await?;
+            data_dir::remove(&cx.config, node, Evidence::Command).await?;
         }
         if let Some(original) = marker::read_file::<Original>(&seed.join(ORIGINAL))? {
             ctl::manager(node).stop(StopMode::Fast).await?;
@@ -119,7 +120,7 @@ impl Step for BorrowMemberStep {
                 durable::rename(seed, home).with_context(context)?;
             } else {
                 check_has_leader(&cx.config, &self.0.old_members).await?;
-                data_dir::remove(&cx.config, node).await?;
+                data_dir::remove(&cx.config, node, Evidence::Command).await?;
             }
         }
         if home.join(ORIGINAL).exists() {

@@ -13,6 +13,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CheckUpgrade, Output, Rehearse};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::required;
 use crate::error::{Code, Result, StepError};
 use crate::host::jobs::JobStatus;
@@ -83,7 +84,7 @@ impl Step for CheckUpgradeStep {
         }
         let command = pg_upgrade::command(seed, node, self.0.jobs, Mode::CheckLive, &sockets, &work_dir)?;
         pg_upgrade::run(cx, JOB, &command, seed, node).await?;
-        new_dir::remove_tree(&Path::new(&node.data_dir).join("pg_upgrade_output.d"))?;
+        new_dir::remove_tree(&Path::new(&node.data_dir).join("pg_upgrade_output.d"), Evidence::Scratch)?;
         pg_upgrade::remove_work_dir(cx);
         socket_dir::remove(cx, SOCKET_PURPOSE);
         let upstream = Conninfo {

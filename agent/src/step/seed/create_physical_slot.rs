@@ -11,6 +11,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreatePhysicalSlot, Output};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::slots::{self, Slot};
@@ -67,7 +68,7 @@ impl CreatePhysicalSlotStep {
         }
         let session = sql::connect_any(node).await?;
         if slots::find(&session, name).await?.is_some_and(|slot| !slot.logical) {
-            slots::drop(&session, name).await?;
+            slots::drop(&session, name, Evidence::Scratch).await?;
         }
         wal_guard::forget(cx, node, &own)
     }
@@ -150,7 +151,7 @@ impl Step for CreatePhysicalSlotStep {
             // has invalidated the slot since.
             cx.report
                 .log("pgleap", format!("recreating replication slot \"{name}\" because it retains no WAL"));
-            slots::drop(&session, name).await?;
+            slots::drop(&session, name, Evidence::Scratch).await?;
         }
         // A slot that existed before the step is not recorded, because it may belong to another consumer.
         wal_guard::remember(cx, node, &[OwnSlot::physical(name)])?;

@@ -13,6 +13,7 @@ use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::step::{Output, Upgrade};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::required;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::jobs::JobStatus;
@@ -166,7 +167,7 @@ impl Step for UpgradeStep {
                     ),
                 );
                 ctl::manager(node).stop(StopMode::Fast).await?;
-                tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)?;
+                tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major, Evidence::Unused)?;
             }
             Some(Stage::Initialised | Stage::Copying | Stage::Relinking | Stage::Relinked) | None => {}
         }
@@ -219,7 +220,7 @@ impl UpgradeStep {
                 format!("renamed global/pg_control.old back to pg_control in \"{}\"", seed.data_dir),
             );
         }
-        tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major)
+        tablespaces::remove_of_major(cx, Path::new(&seed.data_dir), node.major, Evidence::Command)
     }
 
     /// Handles a host that crashed while `pg_upgrade` had the old server running. Lets the server recover

@@ -12,17 +12,19 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Relink};
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::host::jobs::JobStatus;
+use crate::pg::marker::{FILE, first_entry};
 use crate::pg::{auto_conf, control, listen, paths};
 use crate::relink::command::{Shell, progress, rsync};
 use crate::relink::destination::{Destination, Transfer, plan};
-use crate::relink::directories;
 use crate::relink::offer::running_in;
 use crate::relink::remote::PrimaryAgent;
 use crate::step::{Probe, Step};
 use crate::upgrade::config_file;
 use crate::upgrade::marker::{Marker, Stage};
+use crate::upgrade::new_dir::{remove_tree, wipe};
 
 /// How often a transfer is tried if its connection breaks.
 const TRANSFER_ATTEMPTS: u32 = 5;
@@ -50,7 +52,7 @@ impl Step for RelinkStep {
         }
         nodes.check_stopped()?;
         let ours = nodes.owned(cx, data)?.is_some();
-        if !ours && !directories::is_free(data)? {
+        if !ours && !is_free(data)? {
             return Err(StepError::new(
                 Code::RelinkDirectoryChanged,
                 format!(
@@ -138,12 +140,12 @@ impl Step for RelinkStep {
             .with_hint("Stop the server, then retry."));
         }
         for directory in &made.made {
-            directories::remove(cx.confine(&directory.to_string_lossy())?)?;
+            remove_tree(cx.confine(&directory.to_string_lossy())?, Evidence::Command)?;
         }
         config_file::remove(cx, nodes.node)?;
         // Removes the ownership file last, so that a repeated undo recognizes the directory.
-        directories::empty(data)?;
-        directories::remove(data)
+        wipe(data, &[FILE], Evidence::Command)?;
+        remove_tree(data, Evidence::Command)
     }
 }
 
@@ -249,8 +251,8 @@ impl Nodes<'_> {
         let mut made: Vec<PathBuf> = owned.map(|made| made.made).unwrap_or_default();
         for directory in place.spaces.iter().map(|space| space.new_directory()) {
             if made.contains(&directory) {
-                directories::remove(&directory)?;
-            } else if directories::is_free(&directory)? {
+                remove_tree(&directory, Evidence::Unused)?;
+            } else if is_free(&directory)? {
                 made.push(directory);
             } else {
                 return Err(StepError::new(
@@ -276,7 +278,7 @@ impl Nodes<'_> {
             stage: Some(Stage::Relinking),
         };
         marker.write(data)?;
-        directories::empty(data)?;
+        wipe(data, &[FILE], Evidence::Unused)?;
         if place.wal {
             let wal = data.join("pg_wal");
             crate::host::durable::private_directory(&wal)
@@ -295,7 +297,7 @@ impl Nodes<'_> {
         let data = &place.data;
         for space in &place.spaces {
             let link = data.join("pg_tblspc").join(space.oid.to_string());
-            directories::remove_link(&link)?;
+            remove_tree(&link, Evidence::Unused)?;
             std::os::unix::fs::symlink(&space.location, &link)
                 .with_context(|| format!("could not access \"{}\"", link.display()))?;
         }
@@ -336,6 +338,11 @@ impl Nodes<'_> {
         })?;
         marker.advance(data, Stage::Relinked)
     }
+}
+
+/// Whether a directory is missing, or contains only an unfinished ownership file.
+fn is_free(directory: &Path) -> Result<bool> {
+    Ok(first_entry(directory).with_context(|| directory.display().to_string())?.is_none())
 }
 
 fn find_rsync() -> Result<PathBuf> {

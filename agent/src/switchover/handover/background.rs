@@ -12,12 +12,13 @@ use super::super::view::View;
 use super::primary::Link;
 use super::{consumers, large_objects, overwrite, unlogged};
 use crate::config::AgentConfig;
-use crate::deletions::Gate;
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, WithContext};
 use crate::fence;
 use crate::globals;
 use crate::pg::ddl::{self, Installed};
 use crate::pg::{self, neighbors, slots, sql, subscriptions};
+use crate::saving::Saver;
 use crate::wait::Wait;
 
 /// The most that one round advances the WAL position, so that standbys and the archive keep up.
@@ -32,7 +33,7 @@ const MAX_NAMED: usize = 5;
 pub struct Background {
     view: View,
     link: Link,
-    gate: Gate,
+    saver: Saver,
 }
 
 impl Background {
@@ -47,7 +48,7 @@ impl Background {
         Ok(Background {
             link: Link::connect(&view, tls).await?,
             view,
-            gate: Gate::new(config, &cluster.operation),
+            saver: Saver::new(config, &cluster.operation),
         })
     }
 
@@ -89,8 +90,8 @@ impl Background {
         let (timeout, name) = (STEP_TIMEOUT.as_millis(), sql::literal(slot));
         let from = slots::find(&session, slot).await?.map_or(0, |slot| slot.confirmed.0);
         let to = Lsn(from + MAX_WAL_STEP);
-        let sql =
-            format!("SET statement_timeout = {timeout}; SELECT pg_replication_slot_advance({name}, '{to}')");
+        let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
+        let sql = format!("SET statement_timeout = {timeout}; SELECT {advance}({name}, '{to}')");
         session
             .batch_execute(&sql)
             .await
@@ -115,7 +116,7 @@ impl Background {
         {
             return Ok(());
         }
-        unlogged::copy_all((&self.view, &self.link, &self.gate), &session, database, tables.iter().collect())
+        unlogged::copy_all((&self.view, &self.link, &self.saver), &session, database, tables.iter().collect())
             .await
     }
 
@@ -183,6 +184,6 @@ impl Background {
     /// Copies the large objects of a database that have changed.
     pub async fn copy_large_objects(&self, database: &SideDatabase) -> Result<()> {
         let session = sql::connect(self.view.node(), &database.database).await?;
-        large_objects::copy((&self.view, &self.link, &self.gate), session, database).await
+        large_objects::copy((&self.view, &self.link, &self.saver), session, database).await
     }
 }

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::super::sessions::make_durable;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::patroni::{self, dynamic};
 use crate::pg::sql::{Session, literal};
@@ -95,7 +96,7 @@ impl Participant for Consumers {
         for consumer in &handover.consumers {
             let session = target.connect(&consumer.database).await?;
             // An advanced slot would move back in a crash.
-            slots::drop(&session, &consumer.slot).await?;
+            slots::drop(&session, &consumer.slot, Evidence::Replicated).await?;
             create(&session, target.view.node(), consumer, false).await?;
         }
         Ok(())
@@ -103,7 +104,7 @@ impl Participant for Consumers {
 
     async fn release(&self, _: &Node, session: &Session, handover: &Handover) -> Result<()> {
         for consumer in &handover.consumers {
-            slots::drop(session, &consumer.slot).await?;
+            slots::drop(session, &consumer.slot, Evidence::Replicated).await?;
         }
         Ok(())
     }
@@ -177,7 +178,8 @@ async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mu
         slots::check_free(&session, *created + 1).await?;
         let trial = Consumer { slot: format!("{}_trial", target.view.cluster.tag), ..consumer.clone() };
         create(&session, node, &trial, true).await?;
-        let dropped = session.execute("SELECT pg_drop_replication_slot($1)", &[&trial.slot]).await;
+        let sql = format!("SELECT {}($1)", Statement::DropSlot.sql(Evidence::Scratch));
+        let dropped = session.execute(&sql, &[&trial.slot]).await;
         dropped.with_context(|| "could not drop a temporary replication slot")?;
         *created += 1;
     } else if overwrite::unread_slots(target.view, &session).await?.contains(slot) {

@@ -13,10 +13,11 @@ use tokio::sync::OwnedMutexGuard;
 use super::super::view::View;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
-use crate::deletions::{Data, Gate};
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::Session;
 use crate::pg::{large_objects, subscriptions};
+use crate::saving::{Data, Saver};
 
 /// The objects of one transaction. Each takes a lock.
 pub(crate) const BATCH_OBJECTS: usize = 64;
@@ -72,7 +73,7 @@ impl Participant for LargeObjects {
 
     async fn receive(&self, target: &Primary<'_>, link: &Link, handover: &Handover) -> Result<()> {
         let each = databases(target, handover).into_iter().map(|database| async move {
-            copy((target.view, link, &target.gate()), target.connect(&database.database).await?, database)
+            copy((target.view, link, &target.saver()), target.connect(&database.database).await?, database)
                 .await
         });
         try_join_all(each).await.map(drop)
@@ -105,7 +106,7 @@ async fn add_databases(primary: &Primary<'_>, handover: &mut Handover) -> Result
 
 /// Makes the subscriber's objects equal to the publisher's. It reads only those that either has changed since the last call.
 pub(super) async fn copy(
-    (view, link, gate): (&View, &Link, &Gate),
+    (view, link, saver): (&View, &Link, &Saver),
     session: Session,
     database: &SideDatabase,
 ) -> Result<()> {
@@ -122,13 +123,16 @@ pub(super) async fn copy(
         overwrite::check(view, &session, (LARGE_OBJECTS, database), own.is_empty()).await?;
     }
     let replaced = Vec::from_iter((!open.is_empty()).then_some(Data::LargeObjects(&open)));
-    overwrite::release((view, link, gate), &session, (LARGE_OBJECTS, database), replaced).await?;
+    let evidence =
+        overwrite::release((view, link, saver), &session, (LARGE_OBJECTS, database), replaced).await?;
     let context = || format!("could not copy the large objects of database \"{name}\"");
     for oids in open.chunks(BATCH_OBJECTS) {
         // Replica mode keeps users' event triggers from firing.
         let begin = "BEGIN; SET LOCAL synchronous_commit = off; SET LOCAL session_replication_role = replica";
         session.batch_execute(begin).await.with_context(context)?;
-        let equal = copy_batch(link, &session, name, oids).await.map_err(|error| error.context(context()))?;
+        let equal = copy_batch(link, &session, name, oids, evidence)
+            .await
+            .map_err(|error| error.context(context()))?;
         // Clients can write here only after the subscription was disabled.
         if !subscriptions::find(&session, view.subscription()).await?.is_some_and(|found| found.enabled) {
             return Err(
@@ -146,6 +150,7 @@ pub(crate) async fn copy_batch(
     session: &Session,
     database: &str,
     oids: &[u32],
+    evidence: Evidence,
 ) -> Result<Verified> {
     let by_oid = |objects: Vec<LargeObject>| objects.into_iter().map(|object| (object.oid, object));
     let mut own: HashMap<u32, LargeObject> = by_oid(large_objects::describe(session, oids).await?).collect();
@@ -157,7 +162,7 @@ pub(crate) async fn copy_batch(
     while let Some(part) = link.reply(parts.message().await)? {
         if let Some(object) = part.object {
             if digest(&object.oid) != object.digest {
-                large_objects::replace(session, &object).await?;
+                large_objects::replace(session, &object, evidence).await?;
                 replaced.push(object.oid);
             }
             published.insert(object.oid, object);
@@ -166,7 +171,7 @@ pub(crate) async fn copy_batch(
         }
     }
     let removed = Vec::from_iter(oids.iter().copied().filter(|oid| !published.contains_key(oid)));
-    large_objects::unlink(session, &removed).await?;
+    large_objects::unlink(session, &removed, evidence).await?;
     own.extend(by_oid(large_objects::describe(session, &replaced).await?));
     let verify = |(oid, object): (u32, LargeObject)| match own.get(&oid) {
         Some(own) if own.digest == object.digest => Ok((oid, (object.version, own.version))),

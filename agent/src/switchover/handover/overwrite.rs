@@ -8,10 +8,11 @@ use pgleap_proto::traffic::{Side, SideDatabase};
 use super::super::slots::sealed_row;
 use super::super::view::View;
 use super::primary::{Link, Primary};
-use crate::deletions::{Data, Evidence, Gate};
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::pg::sql::{Session, ident};
 use crate::pg::{labels, neighbors};
+use crate::saving::{Data, Saver};
 
 fn key(kind: &str, database: &SideDatabase) -> String {
     format!("{kind} {}", database.forward_slot)
@@ -68,24 +69,23 @@ pub(super) async fn check(
         .with_detail("They may be the only copy, so they are not overwritten."))
 }
 
-/// Takes the data through the gate. A promoted publisher has no unlogged rows, and may lack the latest large objects.
+/// Saves the data after a failover. A promoted publisher has no unlogged rows, and may lack the latest large objects.
 pub(super) async fn release(
-    (view, link, gate): (&View, &Link, &Gate),
+    (view, link, saver): (&View, &Link, &Saver),
     session: &Session,
     (kind, database): (&str, &SideDatabase),
     all: Vec<Data<'_>>,
-) -> Result<()> {
+) -> Result<Evidence> {
     let key = format!("{} {}", labels::SOURCE, key(kind, database));
     let source = labels::get::<String>(session, &key).await?;
     let evidence = source.as_ref().is_none_or(|node| *node == link.node.name).then_some(Evidence::Replicated);
     for data in all {
-        Box::pin(gate.pass((view.node(), &database.database), data, evidence)).await?;
+        Box::pin(saver.pass((view.node(), &database.database), data, evidence)).await?;
     }
-    if source.as_ref() == Some(&link.node.name) {
-        Ok(())
-    } else {
-        labels::put(session, &key, &link.node.name).await
+    if source.as_ref() != Some(&link.node.name) {
+        labels::put(session, &key, &link.node.name).await?;
     }
+    Ok(evidence.unwrap_or(Evidence::Saved))
 }
 
 /// Records the node to which a switchover sends the source's data. It may fail over before the first copy back.

@@ -13,10 +13,10 @@ use tonic::transport::Channel;
 use super::super::sessions::Sessions;
 use super::super::view::View;
 use crate::config::AgentConfig;
-use crate::deletions::Gate;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::peer_client;
 use crate::pg::sql::{self, Session};
+use crate::saving::Saver;
 use crate::wait::Wait;
 
 /// How much longer than its limit a participant may take, to report its own reason.
@@ -47,8 +47,8 @@ impl Primary<'_> {
         Ok(session)
     }
 
-    pub(super) fn gate(&self) -> Gate {
-        Gate::new(self.config, &self.view.cluster.operation)
+    pub(super) fn saver(&self) -> Saver {
+        Saver::new(self.config, &self.view.cluster.operation)
     }
 
     pub(super) fn replicates(&self, database: &str) -> bool {

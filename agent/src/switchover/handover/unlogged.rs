@@ -10,11 +10,12 @@ use super::super::sessions::Database;
 use super::super::view::View;
 use super::primary::{Link, Primary};
 use super::{Notes, Participant, overwrite};
-use crate::deletions::{Data, Gate};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{Session, ident, literal};
 use crate::pg::{subscriptions, unlogged};
+use crate::saving::{Data, Saver};
 
 pub(super) struct UnloggedTables;
 
@@ -70,7 +71,7 @@ impl Participant for UnloggedTables {
                 Vec::from_iter(handover.unlogged_tables.iter().filter(|one| one.database == facts.database));
             if !tables.is_empty() {
                 copy_all(
-                    (target.view, link, &target.gate()),
+                    (target.view, link, &target.saver()),
                     &target.connect(&facts.database).await?,
                     facts,
                     tables,
@@ -84,7 +85,7 @@ impl Participant for UnloggedTables {
 
 /// Makes these tables of the subscriber equal to the publisher's. The session has to be closed afterwards.
 pub(super) async fn copy_all(
-    (view, link, gate): (&View, &Link, &Gate),
+    (view, link, saver): (&View, &Link, &Saver),
     session: &Session,
     database: &SideDatabase,
     tables: Vec<&UnloggedTable>,
@@ -102,9 +103,10 @@ pub(super) async fn copy_all(
     let names =
         Vec::from_iter(own.iter().map(|table| format!("{}.{}", ident(&table.schema), ident(&table.name))));
     let replaced = names.iter().map(|name| Data::Table(name)).collect();
-    overwrite::release((view, link, gate), session, (UNLOGGED_TABLES, database), replaced).await?;
+    let evidence =
+        overwrite::release((view, link, saver), session, (UNLOGGED_TABLES, database), replaced).await?;
     for table in tables {
-        copy(view, link, session, table).await?;
+        copy(view, link, session, table, evidence).await?;
         session.forget_prepared();
     }
     Ok(())
@@ -139,14 +141,21 @@ async fn difference(
 }
 
 /// The rows go through the trigger of table `copied`, which inserts them as the table's owner (`rows.sql`).
-async fn copy(view: &View, link: &Link, session: &Session, table: &UnloggedTable) -> Result<()> {
+async fn copy(
+    view: &View,
+    link: &Link,
+    session: &Session,
+    table: &UnloggedTable,
+    evidence: Evidence,
+) -> Result<()> {
     let mut batches = difference(link, session, table, false).await?;
     let Some(first) = link.reply(batches.message().await)? else { return Ok(()) };
     let context =
         || format!("could not copy table {}.{} in database \"{}\"", table.schema, table.name, table.database);
     let copied = format!("{}.copied", ident(&view.cluster.tag));
+    let replace = Statement::ReplaceRows.sql(evidence);
     let insert =
-        &format!("INSERT INTO {copied} (of_schema, of_table, columns, present) VALUES ($1, $2, $3, $4)");
+        &format!("{replace} {copied} (of_schema, of_table, columns, present) VALUES ($1, $2, $3, $4)");
     let send = |columns: Option<Vec<String>>, rows: Option<Vec<String>>| async move {
         let (schema, name, texts) = (&table.schema, &table.name, Type::TEXT_ARRAY);
         let sent = session

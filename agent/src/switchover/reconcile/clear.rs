@@ -5,6 +5,7 @@ use pgleap_proto::agent::{OfferedRow, OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::CarryReply;
 
 use super::{LocalTable, name_of, no_offer, offered, open, replicated_back, texts};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext};
 use crate::pg::as_owner;
 use crate::pg::sql::{Session, ident, literal};
@@ -83,8 +84,9 @@ fn delete(table: &OfferedTable, local: &LocalTable) -> String {
         }
     };
     let (name, conditions) = (name_of(table), conditions.join(" AND "));
+    let delete = Statement::DeleteRows.sql(Evidence::Replicated);
     format!(
-        "DELETE FROM ONLY {name} WHERE ctid = (SELECT ctid FROM ONLY {name} WHERE {conditions} LIMIT 1) RETURNING ctid::text"
+        "{delete} {name} WHERE ctid = (SELECT ctid FROM ONLY {name} WHERE {conditions} LIMIT 1) RETURNING ctid::text"
     )
 }
 

@@ -14,6 +14,7 @@ use tokio_postgres::types::ToSql;
 
 use super::changes::Changes;
 use super::{OFFERS, Offer, clear, name_of, open, replicated_back};
+use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{self, Session};
 use crate::switchover::sessions::{Database, Sessions, make_durable};
@@ -153,9 +154,9 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     if tables.iter().map(|table| table.rows.len()).sum::<usize>() > MAX_ROWS {
         return Err(too_many(view, name, &format!("{MAX_ROWS} rows")));
     }
-    let drop = "SELECT pg_drop_replication_slot($1::text::name)";
     if held.is_none() {
-        session.query_one(drop, &[&slot]).await.with_context(context)?;
+        let drop = format!("SELECT {}($1::text::name)", Statement::DropSlot.sql(Evidence::Scratch));
+        session.query_one(&drop, &[&slot]).await.with_context(context)?;
     }
     Ok(OfferedRowsReply { from: from.0, upto: upto.0, tables })
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, interval};
 use tokio_postgres::NoTls;
 
 use crate::context::Context;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, Session};
@@ -267,7 +268,7 @@ impl Step for CreateSlotsStep {
             // stopped.
             for wanted in &self.0.slots {
                 if matches!(self.slot_state(&primary, wanted).await, Ok(SlotState::Complete(_))) {
-                    slots::drop(&primary, &wanted.slot).await?;
+                    slots::drop(&primary, &wanted.slot, Evidence::Scratch).await?;
                     cx.report.log(
                         "pgleap",
                         format!("dropped replication slot \"{}\" after the failure", wanted.slot),
@@ -311,7 +312,7 @@ impl Step for CreateSlotsStep {
         // Trailing slots are created under the same lock.
         let _held = crate::fence::hold(node).await;
         for wanted in &self.0.slots {
-            slots::drop(&server, &statements::trailing_slot(&wanted.slot)).await?;
+            slots::drop(&server, &statements::trailing_slot(&wanted.slot), Evidence::Scratch).await?;
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };
             // A standby's copy disappears with the primary's slot, and cannot be dropped before.
             if slot.synced && sql::in_recovery(&server).await? {
@@ -321,7 +322,7 @@ impl Step for CreateSlotsStep {
             if !slot.logical || slot.plugin != "pgoutput" || slot.database != wanted.database {
                 continue;
             }
-            slots::drop(&server, &wanted.slot).await?;
+            slots::drop(&server, &wanted.slot, Evidence::Command).await?;
             cx.report.log("pgleap", format!("dropped replication slot \"{}\"", wanted.slot));
         }
         wal_guard::forget(cx, node, &self.own())

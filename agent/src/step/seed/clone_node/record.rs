@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
+use crate::deletions::{self, Evidence};
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::marker::{self, Marker};
 
@@ -116,8 +117,8 @@ impl Record {
             .with_context(|| format!("could not remove \"{}\"", path.display()))
     }
 
-    /// Empties every directory that the clone fills. With `remove`, removes those that did not exist before.
-    pub(in crate::step) async fn clear(&self, remove: bool) -> Result<()> {
+    /// Empties every directory that the clone fills. An undo also removes those that did not exist before.
+    pub(in crate::step) async fn clear(&self, is_undo: bool) -> Result<()> {
         for filled in self.filled.clone() {
             // The earlier directory was not moved aside yet, or was moved back already. Its files do not
             // belong to the clone.
@@ -126,7 +127,7 @@ impl Record {
                 continue;
             }
             let path = filled.path.clone();
-            let cleared = tokio::task::spawn_blocking(move || clear(&filled, remove)).await;
+            let cleared = tokio::task::spawn_blocking(move || clear(&filled, is_undo)).await;
             let context = || format!("could not remove the clone in \"{}\"", path.display());
             cleared.with_context(context)?.with_context(context)?;
         }
@@ -177,27 +178,12 @@ pub(in crate::step) fn size(directory: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-fn clear(filled: &Filled, remove: bool) -> io::Result<()> {
-    if remove && !filled.existed {
-        return match fs::remove_dir_all(&filled.path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        };
+fn clear(filled: &Filled, is_undo: bool) -> io::Result<()> {
+    match (is_undo, filled.existed) {
+        (true, false) => deletions::remove(&filled.path, Evidence::Command),
+        (true, true) => deletions::empty(&filled.path, &[], Evidence::Command),
+        (false, _) => deletions::empty(&filled.path, &[], Evidence::Unused),
     }
-    let entries = match fs::read_dir(&filled.path) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e),
-    };
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 /// Renames a directory unless that was done already. The new name is on the disk when this function returns.

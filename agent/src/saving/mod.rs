@@ -1,5 +1,5 @@
-//! The gate for the agent's deletions of data that the subscriber may have alone. Without evidence or consent, the data
-//! is first saved below `state_dir`, where it outlasts the operation and both clusters. `docs/deletions.md` has the rules.
+//! Saves data that the subscriber may have alone before it is deleted. The files are below `state_dir`, where they outlast
+//! the operation and both clusters.
 
 mod export;
 
@@ -14,6 +14,7 @@ use pgleap_proto::states::LossKind;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
+use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::{durable, mounts};
 use crate::pg::data_dir::entries;
@@ -39,28 +40,19 @@ pub enum Data<'a> {
     Database(&'a str),
 }
 
-/// Why data need not be saved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Evidence {
-    /// It came from the publisher, which has lost nothing since.
-    Replicated,
-    /// The operator has accepted its loss.
-    Consent,
-}
-
-/// The gate of one operation on one host.
+/// Saves the data of one operation on one host.
 #[derive(Debug, Clone)]
-pub struct Gate {
+pub struct Saver {
     host: String,
     state_dir: PathBuf,
     directory: PathBuf,
     max_bytes: u64,
 }
 
-impl Gate {
+impl Saver {
     /// Creates no file.
-    pub fn new(config: &AgentConfig, operation: &str) -> Gate {
-        Gate {
+    pub fn new(config: &AgentConfig, operation: &str) -> Saver {
+        Saver {
             host: config.host.clone(),
             state_dir: config.state_dir.clone(),
             directory: config.state_dir.join(DIRECTORY).join(file_name(operation)),
@@ -68,16 +60,16 @@ impl Gate {
         }
     }
 
-    /// The data may be deleted once this succeeds. Returns the file that it has written, if any. An error with
+    /// Saves the data unless there is evidence. Returns the evidence for its deletion, and the file, if any. An error with
     /// [`Code::OnlyCopy`] needs the operator.
     pub async fn pass(
         &self,
         (node, database): (&Node, &str),
         data: Data<'_>,
         evidence: Option<Evidence>,
-    ) -> Result<Option<PathBuf>> {
-        if evidence.is_some() {
-            return Ok(None);
+    ) -> Result<(Evidence, Option<PathBuf>)> {
+        if let Some(evidence) = evidence {
+            return Ok((evidence, None));
         }
         let _only = EXPORT.lock().await;
         let (session, partial) = (sql::connect(node, database).await?, self.state_dir.join("saving.tmp"));
@@ -88,14 +80,16 @@ impl Gate {
             Data::LargeObjects(_) => (format!("{database}.large-objects"), "csv"),
             Data::Database(name) => (name.to_owned(), "dump"),
         };
-        let Some(file) = file.fill(node, &session, database, data).await? else { return Ok(None) };
+        let Some(file) = file.fill(node, &session, database, data).await? else {
+            return Ok((Evidence::Saved, None));
+        };
         // A repetition replaces its own file, and different contents never share a name.
         let path = self.directory.join(format!("{}.{}.{extension}", file_name(&name), file.digest()));
         durable::private_directory(&self.directory)
             .and_then(|()| durable::rename(&partial, &path))
             .map_err(|error| refusal(&format!("could not write file \"{}\": {error}", path.display())))?;
         tracing::warn!(database, path = %path.display(), "saved data that the publisher may lack");
-        Ok(Some(path))
+        Ok((Evidence::Saved, Some(path)))
     }
 
     /// Fails if the data is too large to save.
