@@ -28,6 +28,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         // Plans without it stay as earlier releases store them.
         .field_attribute("CloneNode.neighbor", "#[serde(skip_serializing_if = \"Option::is_none\")]")
+        .field_attribute(
+            ".pgleap.node.v1.Node.wal_dir",
+            "#[serde(skip_serializing_if = \"String::is_empty\")]",
+        )
         .field_attribute("Subscribe.resumes", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
         .compile_fds(descriptors)?;
     Ok(())

@@ -149,6 +149,17 @@ impl Scenario {
         self.fleet.wait_for("the operation to show", Duration::from_secs(30), |_| true).await.map(drop)
     }
 
+    /// Gives each new node a `wal_dir`, and returns them.
+    pub async fn separate_wal(&mut self) -> Result<Vec<std::path::PathBuf>> {
+        let mut all = Vec::new();
+        for node in &mut self.fleet.file.new {
+            let directory = self.fleet.base.join(format!("{}/wal", node.name));
+            node.more += &format!("wal_dir = {:?}\n", directory.to_string_lossy());
+            all.push(directory);
+        }
+        self.fleet.apply().await.map(|_| all)
+    }
+
     /// Runs `pgleap cancel` to completion.
     pub async fn cancel(&self) -> Result<()> {
         self.fleet.pgleap_ok(&["cancel", &self.fleet.name, "--yes", "--wait"]).await.map(drop)

@@ -38,7 +38,7 @@ pub fn in_tablespace(node: &Node, location: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Whether PostgreSQL gives this name to an entry of `pg_wal`. The directory may also hold an archive, or another
 /// server's WAL directory.
-fn is_wal(path: &Path) -> bool {
+pub fn is_wal(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_hex = |text: &str, length| text.len() == length && text.bytes().all(|c| c.is_ascii_hexdigit());
     match Vec::from_iter(name.split('.'))[..] {

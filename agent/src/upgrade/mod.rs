@@ -27,3 +27,4 @@ pub mod settings_table;
 pub mod slot_sync;
 pub mod socket_dir;
 pub mod tablespaces;
+pub mod wal_dir;

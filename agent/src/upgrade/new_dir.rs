@@ -294,6 +294,7 @@ pub async fn remove(cx: &Context, node: &Node) -> Result<()> {
         return Ok(());
     };
     cx.jobs.stop(JOB).await?;
+    super::wal_dir::remove(&cx.config, node)?;
     wipe(data_dir, &[crate::pg::marker::FILE], Evidence::Command)?;
     crate::host::durable::remove(&data_dir.join(crate::pg::marker::FILE))
         .with_context(|| format!("could not remove the ownership file from \"{}\"", data_dir.display()))?;

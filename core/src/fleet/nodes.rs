@@ -18,6 +18,7 @@ impl ClusterSpec {
             major: self.old.version,
             superuser: self.old.superuser.clone(),
             config_file: node.config_file.clone(),
+            wal_dir: String::new(),
             tablespaces: Vec::new(),
             environment: self.old.environment.clone().into_iter().collect(),
             patroni: self
@@ -36,6 +37,7 @@ impl ClusterSpec {
         }
         Node {
             data_dir: node.seed_dir.clone(),
+            wal_dir: String::new(),
             bin_dir: self.new.old_bin_dir.clone(),
             major: self.old.version,
             config_file: node.seed_config_file.clone(),
@@ -61,6 +63,7 @@ impl ClusterSpec {
             config_file: node.config_file.clone(),
             tablespaces: node.tablespaces.iter().map(map).collect(),
             environment: self.new.environment.clone().into_iter().collect(),
+            wal_dir: node.wal_dir.clone(),
             patroni: None,
         }
     }

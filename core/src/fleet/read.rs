@@ -226,6 +226,7 @@ fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_own_seed: bool)
     };
     let data_dir = section.required_path("data_dir", "\"/var/lib/postgresql/18/ledger\"");
     let seed_dir = seed_dir.unwrap_or_else(|| data_dir.clone());
+    let wal_dir = section.optional_path("wal_dir", "\"/wal/18\"").unwrap_or_default();
     let config_file_of_new = config_file(&mut section, "config_file");
     let mut seed_config_file = config_file(&mut section, "seed_config_file");
     if is_own_seed && seed_config_file.is_empty() {
@@ -243,6 +244,7 @@ fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_own_seed: bool)
         socket_dir,
         seed_dir,
         data_dir,
+        wal_dir,
         config_file: config_file_of_new,
         seed_config_file,
         rest,

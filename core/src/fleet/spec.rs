@@ -202,6 +202,9 @@ pub struct NewNodeSpec {
     pub seed_dir: String,
     /// Data directory of the new major.
     pub data_dir: String,
+    /// WAL directory of the new major. Empty: it is in the data directory.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub wal_dir: String,
     /// Path of the new major's postgresql.conf. Empty: it is in the data directory.
     pub config_file: String,
     /// Path of the seed's postgresql.conf. Empty: it is in the seed's data directory.

@@ -29,7 +29,7 @@ async fn cancels_then_upgrades_with_checksums_and_removes_the_old_data() -> Resu
     options.fleet.old.checksums = false;
     let mut scenario = begin(options).await?;
     scenario.fleet.file.new_settings.push(("enable_checksums".into(), "true".into()));
-    scenario.fleet.apply().await?;
+    let wal_dirs = scenario.separate_wal().await?;
     scenario.load(ledger::Options::light(30.0)).await?;
     let before = scenario.old_cluster().await?;
     scenario.prepare_for_switchover().await?;
@@ -76,7 +76,8 @@ async fn cancels_then_upgrades_with_checksums_and_removes_the_old_data() -> Resu
     records.iter().try_for_each(Record::none_failed)?;
     let fleet = &scenario.fleet;
     fleet.new[1].catch_up(&fleet.new[0]).await?;
-    for (old, new) in fleet.old.nodes.iter().zip(&fleet.new) {
+    for ((old, new), wal_dir) in fleet.old.nodes.iter().zip(&fleet.new).zip(wal_dirs) {
+        ensure!(new.data_dir.join("pg_wal").read_link()? == wal_dir);
         ensure!(!old.data_dir.exists() && !fleet.seed(new).data_dir.exists());
         scenario.prove_on(&[new], &records).await?;
         new.stop(&fleet.base).await?;

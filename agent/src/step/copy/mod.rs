@@ -28,6 +28,7 @@ use crate::host::mounts;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::{marker, sql};
 use crate::upgrade::marker::{Marker, Stage};
+use crate::upgrade::wal_dir;
 use crate::wait::Wait;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -143,6 +144,7 @@ impl<'a> Request<'a> {
         settings.extend(
             PgVersion(self.node.major).has(Feature::WalSummaries).then_some(("summarize_wal", "off")),
         );
+        wal_dir::link(&self.cx.config, self.node).await?;
         ctl::manager(self.node).start(&settings).await?;
 
         let (session, wait) = (sql::connect_any(self.node).await?, Wait::of(DISCONNECT_TIMEOUT));

@@ -25,6 +25,7 @@ use crate::step::{Probe, Step};
 use crate::upgrade::config_file;
 use crate::upgrade::marker::{Marker, Stage};
 use crate::upgrade::new_dir::{remove_tree, wipe};
+use crate::upgrade::wal_dir;
 
 /// How often a transfer is tried if its connection breaks.
 const TRANSFER_ATTEMPTS: u32 = 5;
@@ -142,6 +143,7 @@ impl Step for RelinkStep {
         for directory in &made.made {
             remove_tree(cx.confine(&directory.to_string_lossy())?, Evidence::Command)?;
         }
+        wal_dir::remove(&cx.config, nodes.node)?;
         config_file::remove(cx, nodes.node)?;
         // Removes the ownership file last, so that a repeated undo recognizes the directory.
         wipe(data, &[FILE], Evidence::Command)?;

@@ -19,7 +19,7 @@ use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::{marker, sql};
 use crate::step::{Probe, Step};
 use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::{durability, moved};
+use crate::upgrade::{durability, moved, wal_dir};
 
 /// See [`StartLeader`].
 pub struct StartLeaderStep(pub StartLeader);
@@ -78,6 +78,7 @@ impl Step for StartLeaderStep {
         if self.0.moved.is_none() {
             Marker::own(data_dir, &cx.operation)?.advance(data_dir, Stage::Started)?;
         }
+        wal_dir::link(&cx.config, node).await?;
         ctl::manager(node).start(&[]).await?;
         durability::apply(cx, node, self.0.durability.as_ref()).await?;
         // The fence's second lock is in the catalogs, so it needs a running server.

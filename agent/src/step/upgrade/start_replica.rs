@@ -26,7 +26,7 @@ use crate::pg::standby::{self, Goal, Receiver};
 use crate::pg::upstream::{self, Identity};
 use crate::pg::{control, marker, primary_limits, settings};
 use crate::step::{Probe, Step};
-use crate::upgrade::{durability, moved, slot_sync};
+use crate::upgrade::{durability, moved, slot_sync, wal_dir};
 
 /// See [`StartReplica`].
 pub struct StartReplicaStep(pub StartReplica);
@@ -149,6 +149,7 @@ impl Step for StartReplicaStep {
             let limits: Vec<(&str, String)> =
                 missing.iter().map(|(name, n)| (*name, n.to_string())).collect();
             let limits: Vec<(&str, &str)> = limits.iter().map(|(name, n)| (*name, n.as_str())).collect();
+            wal_dir::link(&cx.config, node).await?;
             server.launch(&limits).await?;
         }
         let primary = self.identify().await?;

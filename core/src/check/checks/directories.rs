@@ -1,6 +1,6 @@
 //! The directories of new nodes are writable and unused, and those that pgleap fills are empty or absent.
 
-use pgleap_proto::agent::DirectoryFacts;
+use pgleap_proto::agent::{DirectoryFacts, NodeFacts};
 
 use super::{Check, Fills, Method, Problem, Verdict, View, new_directories, seed_key};
 use crate::check::owners::Thing;
@@ -55,7 +55,31 @@ fn run(view: &View<'_>) -> Verdict {
             problems.extend(directory.and_then(|found| unusable(&subject(&found.path), found)));
         }
     }
+    problems.extend(wal_problems(view));
     Some(problems)
+}
+
+fn wal_problems(view: &View<'_>) -> Vec<Problem> {
+    let linked = view.old.iter().filter_map(|old| old.facts).find(|facts| !facts.linked_wal.is_empty());
+    let problems = view.new.iter().filter(|_| !view.cluster.is_move()).filter_map(|new| {
+        let (name, path) = (&new.spec.name, &new.spec.wal_dir);
+        if path.is_empty() {
+            let NodeFacts { name: old, linked_wal, .. } = linked?;
+            let message =
+                format!("its WAL will be in its data directory, whereas {old} has it in {linked_wal}");
+            return Some(Problem::note(name, message, "Set wal_dir for this node in the fleet file."));
+        }
+        let subject = format!("wal_dir {path} of {name}");
+        let Some(found) = &new.node.or(new.seed)?.wal_dir else {
+            return Some(Problem::error(subject, "its agent is older than 0.4", "Update the agent."));
+        };
+        unusable(&subject, found).or_else(|| {
+            let hint = "Specify an empty or nonexistent directory, such as a subdirectory.";
+            (found.exists && !found.empty)
+                .then(|| Problem::error(subject, "the directory is not empty", hint))
+        })
+    });
+    problems.collect()
 }
 
 /// The key of the configuration that a node begins with.
@@ -94,7 +118,7 @@ fn is_adopted(view: &View<'_>, node: &str) -> bool {
 mod tests {
     use super::DirectoryFacts;
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::Error;
+    use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
     fn directories_that_cannot_be_used() {
@@ -135,6 +159,21 @@ mod tests {
         );
         case.node(1).config_dir.as_mut().unwrap().allowed = true;
         case.expect_none("directories");
+    }
+
+    #[test]
+    fn separate_wal_is_offered_and_checked() {
+        let mut case = healthy();
+        case.old(0).linked_wal = "/wal".into();
+        case.cluster.new.nodes[0].wal_dir = "/wal/18".into();
+        let absent = DirectoryFacts { allowed: true, writable: true, ..Default::default() };
+        case.node(0).wal_dir = Some(absent.clone());
+        case.expect("directories", Note, "ledger-new-2: its WAL will be in its data directory");
+        case.old(0).linked_wal.clear();
+        case.node(0).wal_dir = Some(DirectoryFacts { exists: true, ..absent });
+        case.expect("directories", Error, "wal_dir /wal/18 of ledger-new-1: the directory is not empty");
+        case.node(0).wal_dir = None;
+        case.expect("directories", Error, "older than 0.4");
     }
 
     #[test]

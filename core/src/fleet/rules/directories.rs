@@ -45,6 +45,13 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
                 format!("{path}.data_dir"),
                 format!("data_dir of {}", node.name),
             );
+            if !node.wal_dir.is_empty() {
+                let key = format!("{path}.wal_dir");
+                if cluster.is_move() || node.replace.is_some() {
+                    reader.fault(&key, "cannot be used in a move or with replace", "Remove the key. In a move, create the standby with pg_basebackup --waldir. With replace, set waldir in Patroni's file.");
+                }
+                claim(&node.host, &node.wal_dir, key, format!("wal_dir of {}", node.name));
+            }
             for (t, tablespace) in node.tablespaces.iter().enumerate() {
                 let key = format!("{path}.tablespaces[{t}].to");
                 claim(&node.host, &tablespace.to, key, format!("a tablespace of {}", node.name));

@@ -52,6 +52,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let path = new_path(c, n);
             check(reader, &format!("{path}.socket_dir"), &node.socket_dir);
             check(reader, &format!("{path}.seed_dir"), &node.seed_dir);
+            check(reader, &format!("{path}.wal_dir"), &node.wal_dir);
             check(reader, &format!("{path}.data_dir"), &node.data_dir);
             check(reader, &format!("{path}.config_file"), &node.config_file);
             check(reader, &format!("{path}.seed_config_file"), &node.seed_config_file);

@@ -23,7 +23,7 @@ use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::marker::Marker;
 use crate::pg::{conninfo, control, listen, paths, program, settings, standby, upstream};
 use crate::step::{Probe, Step};
-use crate::upgrade::{config_copy, config_file};
+use crate::upgrade::{config_copy, config_file, wal_dir};
 
 const JOB: &str = "pg_basebackup";
 
@@ -321,6 +321,7 @@ impl Step for CloneNodeStep {
         // The data is no longer needed, so an immediate stop is enough.
         ctl::manager(node).stop(StopMode::Immediate).await?;
         config_file::remove(cx, node)?;
+        wal_dir::remove(&cx.config, node)?;
         record.clear(true).await?;
         record.move_back()?;
         record.forget(data_dir)?;
