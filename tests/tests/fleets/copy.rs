@@ -139,7 +139,11 @@ async fn from_15_to_18_resumes_and_removes_bloat() -> Result<()> {
         &[("range_size", "1MB"), ("max_rate", "64kB"), ("wal_segment_size", "4MB")],
     )
     .await?;
+    scenario.fleet.file.options.push(("resync".into(), "'manual'".into()));
+    let wal_dirs = scenario.separate_wal().await?;
     start_with_ddl(&scenario).await?;
+    // The replay fails, because this is a reserved word from version 16 on.
+    scenario.leader(Side::Old).execute("shop", "ALTER TABLE renamed ADD system_user int").await?;
     for (victim, percent) in [("n1", 25), ("o2", 45)] {
         until_copied(&scenario, percent).await?;
         scenario.fleet.restart_agent(victim).await?;
@@ -157,6 +161,9 @@ async fn from_15_to_18_resumes_and_removes_bloat() -> Result<()> {
     let settings = "SELECT string_agg(current_setting(name), ' ') FROM unnest('{wal_segment_size,wal_level,checkpoint_timeout}'::text[]) AS name";
     let settings = scenario.leader(Side::New).until("postgres", settings).await?;
     ensure!(settings == "4MB logical 5min", "{settings}");
+    for (node, wal_dir) in scenario.fleet.new.iter().zip(wal_dirs) {
+        ensure!(node.data_dir.join("pg_wal").read_link()? == wal_dir);
+    }
     prove(scenario).await
 }
 

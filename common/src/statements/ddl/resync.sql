@@ -127,7 +127,7 @@ END $$;
 -- Whether replication continues without a statement that could not be replayed, because its tables are resynchronized.
 CREATE FUNCTION {schema}.resync_instead(facts jsonb) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-  IF NOT facts ? 'outlines' OR NOT {schema}.resyncs_automatically() AND NOT EXISTS (SELECT FROM jsonb_array_elements(facts -> 'outlines') AS o,
+  IF NOT facts ? 'outlines' OR NOT ({schema}.resyncs_automatically() OR {schema}.is_seeding()) AND NOT EXISTS (SELECT FROM jsonb_array_elements(facts -> 'outlines') AS o,
     unnest({schema}.with_descendants({schema}.relation(o -> 'name'))) AS t WHERE {schema}.is_stale(t)) THEN RETURN false; END IF;
   PERFORM {schema}.resync(facts -> 'outlines', false);
   RETURN true;

@@ -101,7 +101,7 @@ BEGIN
       PERFORM {schema}.run_as(owner, 'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])', path, NEW.present::text);
     EXCEPTION WHEN OTHERS THEN
       saved := {schema}.recall('checks');
-      IF {schema}.is_transient(SQLSTATE) OR saved ->> 0 <> 'r' OR {schema}.logged(ARRAY[relation]) = '{}' OR NOT {schema}.resyncs_automatically() THEN RAISE; END IF;
+      IF {schema}.is_transient(SQLSTATE) OR saved ->> 0 <> 'r' OR {schema}.logged(ARRAY[relation]) = '{}' OR NOT ({schema}.resyncs_automatically() OR {schema}.is_seeding()) THEN RAISE; END IF;
       RAISE LOG 'pgleap: the rows of % could not be inserted, so the table is resynchronized: %', relation::regclass, SQLERRM;
       DROP VIEW pg_temp.pgleap_rows;
       PERFORM {schema}.restore_checks(relation, saved), {schema}.make_stale(relation);

@@ -12,7 +12,6 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             }
         };
         refuse(format!("cluster[{c}].options.ddl"), cluster.options.ddl == DdlSpec::Warn);
-        refuse(format!("cluster[{c}].options.resync"), cluster.options.manual_resync);
         refuse(
             format!("cluster[{c}].new.patroni.seed_scope"),
             cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty()),
