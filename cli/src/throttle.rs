@@ -1,4 +1,4 @@
-//! `pgleap throttle`: changes the rate limit of a logical copy and of resynchronizations.
+//! `pgleap throttle`: changes the rate limit of copies and of resynchronizations.
 
 use clap::Args;
 use pgleap_common::units::{bytes, parse_size};

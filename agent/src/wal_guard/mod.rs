@@ -194,20 +194,24 @@ pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
     })
 }
 
+/// One slow reading must not end a copy that has run for hours.
+const MAX_FAILED_READINGS: u32 = 30;
+
 /// Returns when a step has to give up its temporary slot on this node, which the guard cannot drop.
 pub async fn until_release(guard: Option<&WalGuard>, node: &Node) -> StepError {
     let Some(guard) = guard else { return std::future::pending().await };
-    while !mounts::space(&reading::wal_directory(node))
-        .await
-        .is_ok_and(|space| level(guard, space) == Level::Release)
-    {
+    let mut failures = 0;
+    let reason = loop {
+        match mounts::space(&reading::wal_directory(node)).await {
+            Ok(space) if level(guard, space) == Level::Release => break "is nearly full".to_owned(),
+            Ok(_) => failures = 0,
+            Err(error) if failures >= MAX_FAILED_READINGS => break format!("cannot be measured: {error}"),
+            Err(_) => failures += 1,
+        }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    }
-    StepError::new(
-        Code::WalDiskHold,
-        format!("stopped because the WAL disk of node {} is nearly full", node.name),
-    )
-    .with_hint("Free disk space (see release_free in [cluster.guard]), then retry.")
+    };
+    StepError::new(Code::WalDiskHold, format!("stopped because the WAL disk of node {} {reason}", node.name))
+        .with_hint("Free disk space (see release_free in [cluster.guard]), then retry.")
 }
 
 #[cfg(test)]

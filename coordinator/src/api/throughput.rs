@@ -8,6 +8,7 @@ use pgleap_core::state::Operation;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{ThrottleReply, ThrottleRequest};
 use pgleap_proto::node::Node;
+use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::{ApplyRate, LimitCopyRequest, NodeRequest, PrewarmRequest};
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -36,25 +37,38 @@ impl Api {
             ))));
         };
         let subscriber = topology.leader(operation.traffic.writer.other());
-        let call = async {
-            greet(&self.raft, &self.agents, &caller.peer.to_string(), subscriber)
-                .await
-                .map_err(Status::unavailable)?;
-            let (mut client, target) = self.throughput(operation, subscriber).await?;
-            client.limit_copy(LimitCopyRequest { target: Some(target), bytes_per_second }).await
+        let copies_neighbor = |at: &OnHost<Node>| {
+            operation.plan.steps.iter().any(|step| {
+                matches!(&step.action.kind, Some(Kind::CloneNode(clone)) if clone.neighbor.is_some())
+                    && step.node().is_some_and(|node| node.name == at.what.name)
+                    && operation.phase().is_some_and(|phase| phase <= step.phase)
+            })
         };
-        timeout(5 * RPC_TIMEOUT, call)
-            .await
-            .unwrap_or_else(|_| Err(Status::unavailable("timed out")))
-            .map_err(|status| {
-                let message = format!(
-                    "could not set the limit on host \"{}\": {}",
-                    subscriber.host,
-                    explain_status(&status)
-                );
-                Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message)
-                    .into_status(Code::FailedPrecondition)
-            })?;
+        for (_, at) in topology
+            .nodes
+            .iter()
+            .filter(|(_, at)| at.what.name == subscriber.what.name || copies_neighbor(at))
+        {
+            let call = async {
+                greet(&self.raft, &self.agents, &caller.peer.to_string(), at)
+                    .await
+                    .map_err(Status::unavailable)?;
+                let (mut client, target) = self.throughput(operation, at).await?;
+                client.limit_copy(LimitCopyRequest { target: Some(target), bytes_per_second }).await
+            };
+            timeout(5 * RPC_TIMEOUT, call)
+                .await
+                .unwrap_or_else(|_| Err(Status::unavailable("timed out")))
+                .map_err(|status| {
+                    let message = format!(
+                        "could not set the limit on host \"{}\": {}",
+                        at.host,
+                        explain_status(&status)
+                    );
+                    Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message)
+                        .into_status(Code::FailedPrecondition)
+                })?;
+        }
         self.audit.done(caller).await?;
         Ok(ThrottleReply { operation: operation.id.clone(), bytes_per_second })
     }

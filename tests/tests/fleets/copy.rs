@@ -260,19 +260,13 @@ async fn under_patroni_in_many_waves() -> Result<()> {
     prove(scenario).await
 }
 
-/// The stopped operation must not keep a snapshot on the primary either.
-#[tokio::test(flavor = "multi_thread")]
-async fn guard_protects_the_primary_from_a_slow_copy() -> Result<()> {
-    if !OsUser::may("a small disk") {
-        return Ok(());
-    }
-    let mut scenario = begin(switching::options(&[]), &[("max_rate", "1kB")]).await?;
-    scenario.stop_load().await?;
+/// Moves the WAL of an old node to its own disk, on which the guard releases slots below 200 MB.
+pub async fn small_wal_disk(scenario: &mut Scenario, node: usize) -> Result<SmallDisk> {
     scenario.fleet.file.guard = [("warn_free", "400MB"), ("hold_free", "300MB"), ("release_free", "200MB")]
         .map(|(key, free)| (key.into(), format!("'{free}'")))
         .into();
     scenario.fleet.apply().await?;
-    let (fleet, old) = (&scenario.fleet, scenario.leader(Side::Old));
+    let (fleet, old) = (&scenario.fleet, &scenario.fleet.old.nodes[node]);
     let (directory, wal) = (fleet.base.make_dir("wal")?, old.data_dir.join("pg_wal"));
     let disk = SmallDisk::mount(&directory, 2048)?;
     fleet.base.user.own(&directory)?;
@@ -281,7 +275,24 @@ async fn guard_protects_the_primary_from_a_slow_copy() -> Result<()> {
     fleet.base.run("mv", &[&wal.to_string_lossy(), &moved.to_string_lossy()]).await?;
     std::os::unix::fs::symlink(moved, wal)?;
     old.start(&fleet.base).await?;
-    old.until("postgres", "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'").await?;
+    fleet
+        .old
+        .primary()
+        .until("postgres", "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'")
+        .await?;
+    Ok(disk)
+}
+
+/// The stopped operation must not keep a snapshot on the primary either.
+#[tokio::test(flavor = "multi_thread")]
+async fn guard_protects_the_primary_from_a_slow_copy() -> Result<()> {
+    if !OsUser::may("a small disk") {
+        return Ok(());
+    }
+    let mut scenario = begin(switching::options(&[]), &[("max_rate", "1kB")]).await?;
+    scenario.stop_load().await?;
+    let disk = small_wal_disk(&mut scenario, 0).await?;
+    let (fleet, old) = (&scenario.fleet, scenario.leader(Side::Old));
 
     scenario.start().await?;
     until_copied(&scenario, 0).await?;

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::failovers::TIMEOUT;
+use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::patroni::PatroniOptions;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::ledger::{self, Record};
@@ -86,6 +87,31 @@ async fn cancels_then_upgrades_with_checksums_and_removes_the_old_data() -> Resu
             .run(new.bin_dir.join("pg_checksums"), &["--check", "-D", &new.data_dir.to_string_lossy()])
             .await?;
     }
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_copy_releases_its_slot_before_the_disk_is_full() -> Result<()> {
+    if !OsUser::may("a small disk") {
+        return Ok(());
+    }
+    let mut scenario = begin(switching::options(&[])).await?;
+    let disk = crate::copy::small_wal_disk(&mut scenario, 1).await?;
+    let (fleet, neighbor) = (&scenario.fleet, &scenario.fleet.old.nodes[1]);
+    let held = fleet.hold_phase("check").await?;
+    scenario.start().await?;
+    fleet.pgleap_ok(&["throttle", "ledger", "1kB"]).await?;
+    fleet.release(&held.process, &held.name)?;
+    let slots = "SELECT 1 FROM pg_replication_slots WHERE slot_name ~ '^pgleap_clone' HAVING count(*)";
+    neighbor.until("postgres", &format!("{slots} = 1")).await?;
+    disk.leave_free(150)?;
+    neighbor.until("postgres", &format!("{slots} = 0")).await?;
+    fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
+    let stopped = fleet.wait_stopped("the guard", TIMEOUT).await?;
+    ensure!(stopped.reason.contains("WAL disk of node o2 is nearly full"), "{}", stopped.reason);
+    scenario.cancel().await?;
+    scenario.nothing_of_the_new_cluster()?;
     scenario.fleet.passed();
     Ok(())
 }

@@ -2,15 +2,17 @@
 //! (XFS, btrfs), the files share their blocks, and the time hardly depends on their size.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::Path;
+use std::sync::Arc;
 
 use pgleap_common::pg_version::Feature;
 use pgleap_proto::node::Node;
 
 use super::preflight::{Origin, megabytes};
 use crate::context::Context;
+use crate::copy::meter::{Amount, Meter};
 use crate::error::{Result, WithContext};
 use crate::host::durable;
 use crate::pg::data_dir::{entries, in_tablespace};
@@ -40,6 +42,9 @@ const OMITTED: [&str; 9] = [
     marker::FILE,
 ];
 
+/// The most bytes between two checks of the rate limit.
+const CHUNK_BYTES: u64 = 8 << 20;
+
 pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Origin) -> Result<()> {
     let context = || format!("could not copy node {} to \"{}\"", neighbor.name, node.data_dir);
     let (from, to) = (cx.confine(&neighbor.data_dir)?, Path::new(&node.data_dir));
@@ -55,8 +60,14 @@ pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Or
     let start = format!("SELECT {start}::text AS lsn, pg_size_bytes(current_setting('wal_segment_size'))");
     let started = session.query_one(&start, &[]).await.with_context(context)?;
     let total = origin.bytes + origin.tablespaces.iter().map(|space| space.bytes).sum::<u64>();
-    let mut copier = Copier { cx, total, done: 0, shared: 0 };
-    copier.data(neighbor, to, origin).await.with_context(context)?;
+    let meter = &Meter::new(Amount::default(), 0);
+    let mut copier = Copier { cx, meter: Some(meter), total, done: 0, shared: 0 };
+    tokio::select! {
+        biased;
+        Err(error) = meter.run(&cx.config.state_dir, &cx.operation, &node.name, drop) => return Err(error),
+        copied = copier.data(neighbor, to, origin) => copied.with_context(context)?,
+    }
+    copier.meter = None;
     let stopped = session
         .query_one(&format!("SELECT lsn::text, labelfile FROM {stop}"), &[])
         .await
@@ -84,6 +95,8 @@ fn name(path: &Path) -> String {
 
 struct Copier<'a> {
     cx: &'a Context,
+    /// `None` for the WAL, which `pg_basebackup` does not limit either.
+    meter: Option<&'a Meter>,
     total: u64,
     done: u64,
     shared: u64,
@@ -153,21 +166,27 @@ impl Copier<'_> {
     }
 
     async fn file(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut source = match File::open(from) {
+        let source = match File::open(from) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             source => source?,
         };
         // Opened here, so that nothing is created after the step has been cancelled.
-        let mut target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to)?;
-        let copy = tokio::task::spawn_blocking(move || {
-            let is_shared = rustix::fs::ioctl_ficlone(&target, &source).is_ok();
-            if !is_shared {
-                io::copy(&mut source, &mut target)?;
+        let target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to)?;
+        let files = Arc::new((source, target));
+        let is_shared =
+            blocking(&files, |source, target| Ok(rustix::fs::ioctl_ficlone(target, source).is_ok())).await?;
+        let mut is_complete = is_shared;
+        while !is_complete {
+            let bytes =
+                blocking(&files, |source, mut target| io::copy(&mut source.take(CHUNK_BYTES), &mut target))
+                    .await?;
+            if let Some(meter) = self.meter {
+                meter.pass(bytes).await;
             }
-            target.sync_all()?;
-            io::Result::Ok((target.metadata()?.len(), is_shared))
-        });
-        let (bytes, is_shared) = copy.await??;
+            is_complete = bytes < CHUNK_BYTES;
+        }
+        let bytes =
+            blocking(&files, |_, target| target.sync_all().and_then(|()| target.metadata())).await?.len();
         self.done += bytes;
         self.shared += if is_shared { bytes } else { 0 };
         if bytes >= 1 << 20 {
@@ -175,4 +194,12 @@ impl Copier<'_> {
         }
         Ok(())
     }
+}
+
+async fn blocking<T: Send + 'static>(
+    files: &Arc<(File, File)>,
+    work: fn(&File, &File) -> io::Result<T>,
+) -> io::Result<T> {
+    let files = files.clone();
+    tokio::task::spawn_blocking(move || work(&files.0, &files.1)).await?
 }
