@@ -4,6 +4,7 @@ use clap::Args;
 use pgleap_proto::fleet::AbandonRequest;
 
 use super::client::request_id;
+use super::deletions::Losses;
 use super::output::Out;
 use super::{Connection, Outcome};
 
@@ -16,6 +17,8 @@ pub struct Abandon {
     /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
+    #[command(flatten)]
+    losses: Losses,
 }
 
 impl Abandon {
@@ -31,8 +34,12 @@ impl Abandon {
             );
             out.confirm(&format!("abandon host \"{}\"", self.host), &effect, true)?;
         }
-        let request =
-            AbandonRequest { name: self.name.clone(), host: self.host.clone(), request_id: request_id() };
+        let request = AbandonRequest {
+            name: self.name.clone(),
+            host: self.host.clone(),
+            request_id: request_id(),
+            accept: self.losses.accept,
+        };
         let reply = connection.open().await?.abandon(request).await?.into_inner();
         if out.json {
             return Ok(out.value(&reply)?);

@@ -319,7 +319,7 @@ enum Command {
     Evidence(evidence::Evidence),
     /// Print the report of an operation for a change record
     Report(report::Report),
-    /// Change the rate limit of a logical copy and of resynchronizations
+    /// Change the rate limit of a logical or side-by-side copy and of resynchronizations
     Throttle(throttle::Throttle),
     /// Explain an error code, a check or a step; needs no coordinator
     Explain(explain::Explain),

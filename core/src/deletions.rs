@@ -11,7 +11,7 @@ use pgleap_proto::{Code, Diagnostic};
 use crate::plan::{PlannedStep, Side};
 use crate::state::audit::shortened;
 use crate::state::events::Event;
-use crate::state::{Operation, Status, StepState};
+use crate::state::{Command, Operation, Status, StepState};
 
 /// The most losses that one refusal names.
 const MAX_NAMED: usize = 20;
@@ -31,6 +31,8 @@ const SIGNS_OF_OWN_ROWS: [Code; 5] = [
 pub enum Extent {
     /// Nothing, or nothing that could have data of its own.
     Nothing,
+    /// Copies that have no data of their own, or whose loss has been accepted. The other cluster must still exist.
+    Copies,
     /// One standby.
     Standby,
     /// The local writes, or the slots that are their only record.
@@ -39,12 +41,32 @@ pub enum Extent {
     Cluster,
 }
 
-/// The extent of the `cancel`, `finish` or `convert` that leads to the state `after`.
+/// The name of a command that can begin or resume a deletion.
+pub fn verb(command: &Command) -> Option<&'static str> {
+    match command {
+        Command::Cancel { .. } => Some("cancel"),
+        Command::Finish { .. } => Some("finish"),
+        Command::ConvertMember { .. } => Some("convert"),
+        Command::Retry { .. } => Some("retry"),
+        Command::Abandon { .. } => Some("abandon"),
+        _ => None,
+    }
+}
+
+/// The extent of the command that leads to the state `after`.
 pub fn extent(before: &Operation, after: &Operation) -> Extent {
     match after.status {
-        // `cancel` has only aborted a switchover.
-        Status::Ready if after.plan.steps.iter().all(|step| !after.is_converting(step)) => Extent::Nothing,
-        Status::Ready => Extent::Standby,
+        Status::Ready
+            if after
+                .plan
+                .steps
+                .iter()
+                .any(|step| after.is_converting(step) && !before.is_converting(step)) =>
+        {
+            Extent::Standby
+        }
+        Status::Cancelling if new_nodes(after).is_empty() => Extent::Nothing,
+        Status::Cancelling if !before.is_upgrading() => Extent::Copies,
         Status::Cancelling
             if is_monitored(after)
                 || has_started(after, |kind| {
@@ -54,6 +76,9 @@ pub fn extent(before: &Operation, after: &Operation) -> Extent {
             Extent::Cluster
         }
         Status::Cancelling if has_stopped_with(before, Code::SubscriberAhead) => Extent::Cluster,
+        Status::Cancelling => Extent::Copies,
+        // Each remaining step checks that the new cluster runs.
+        Status::Finishing if !before.is_upgrading() => Extent::Nothing,
         Status::Finishing if retired_nodes(after).is_empty() => Extent::LocalWrites,
         Status::Finishing => Extent::Cluster,
         _ => Extent::Nothing,
@@ -107,8 +132,15 @@ pub fn epoch(operation: &Operation) -> Option<u64> {
     (!operation.events.is_full()).then(|| operation.traffic.count + events.count() as u64)
 }
 
-/// Whether either cluster has failed over.
-pub fn has_failed_over(operation: &Operation) -> bool {
+/// Whether the subscriber need not be inspected: it is still being built, belongs to a rehearsal or has been abandoned,
+/// and the log has no sign of data of its own.
+pub fn is_disposable(operation: &Operation, host: &str) -> bool {
+    let was_ready = operation.events.iter().any(|event| event.kind == "waiting");
+    (!was_ready || operation.rehearsal || operation.abandoned.contains(host))
+        && !(has_accepted_writes(operation) || may_have_own_rows(operation) || has_failed_over(operation))
+}
+
+fn has_failed_over(operation: &Operation) -> bool {
     operation.events.iter().any(|event| event.kind == "redirected")
 }
 
@@ -182,6 +214,7 @@ pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[Strin
         Ok(LossKind::Uninspected) => {
             "Make sure that both primaries and their current agents are running.".to_owned()
         }
+        Ok(LossKind::Unvalidated) => format!("To search for such rows, run \"pgleap validate {cluster}\"."),
         Ok(LossKind::Redundancy) => "Give the primary a streaming standby first.".to_owned(),
         _ => "Save the data that you need; see docs/deletions.md.".to_owned(),
     }));

@@ -88,6 +88,8 @@ states! {
         LostCommits = "lost-commits",
         /// Rows that a validation has found to differ.
         DifferingRows = "differing-rows",
+        /// Local writes that a failover of the subscriber may hide until the next validation.
+        Unvalidated = "unvalidated",
         /// Whatever a node has that could not be inspected.
         Uninspected = "uninspected",
         /// The only replica of the primary that stays.

@@ -167,10 +167,9 @@ impl Scenario {
 
     /// Runs `pgleap finish` to completion, even if a failover has left the primary without a standby.
     pub async fn finish(&self) -> Result<()> {
-        self.fleet
-            .pgleap_ok(&["finish", &self.fleet.name, "--yes", "--accept", "loss:redundancy"])
-            .await
-            .map(drop)
+        let has_failed_over = self.fleet.events().await?.iter().any(|event| event.kind == "redirected");
+        let accept: &[&str] = if has_failed_over { &["--accept", "loss:redundancy"] } else { &[] };
+        self.fleet.pgleap_ok(&[&["finish", &self.fleet.name, "--yes"], accept].concat()).await.map(drop)
     }
 
     /// Waits for the end of the operation, lets clients write more, stops the load, and checks everything.

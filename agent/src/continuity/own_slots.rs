@@ -10,10 +10,20 @@ use pgleap_proto::traffic::Side;
 use crate::deletions::Evidence;
 use crate::error::{Result, WithContext, required};
 use crate::fence;
-use crate::pg::slots;
-use crate::pg::sql;
+use crate::pg::sql::{self, Session};
+use crate::pg::{labels, slots};
 use crate::state::records;
+use crate::validate::record::{is_equal_since, now};
 use crate::wal_guard::{self, trailing_slots::subscribes};
+
+/// The label with the time at which a promoted subscriber got new idle slots.
+const PROMOTED: &str = "idle slots since";
+
+/// Whether the subscriber may have local writes from just before its failover, which only the former primary's slots had.
+pub async fn may_hide_writes(state_dir: &Path, operation: &str, session: &Session) -> Result<bool> {
+    let Some(since) = labels::get(session, PROMOTED).await? else { return Ok(false) };
+    Ok(!is_equal_since(state_dir, operation, since)?)
+}
 
 /// The slots from which the other cluster replicates, on the cluster of this record's node.
 pub fn of(record: &KeepTraffic) -> Vec<DatabaseSlot> {
@@ -51,6 +61,8 @@ pub async fn maintain(
                 sql::ident(&cluster.tag)
             );
             database.batch_execute(&gap).await.with_context(context)?;
+        } else {
+            labels::put(&session, PROMOTED, &now()).await?;
         }
         slots::drop(&session, &own.slot, Evidence::RowsRemain).await?;
         let create = statements::create_slot(&own.slot, PgVersion(node.major).has(Feature::FailoverSlots));

@@ -17,7 +17,7 @@ use crate::pg::{ddl, labels, slots, subscriptions};
 use crate::resync::{Resync, gap};
 use crate::saving::{Data, Saver};
 use crate::switchover::handover::Link;
-use crate::switchover::unmonitored_writes;
+use crate::switchover::{slotless_key, unmonitored_writes};
 use crate::validate::record;
 use crate::validate::request::Compare;
 use crate::wait::Wait;
@@ -59,6 +59,7 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     let dump = link.reply(link.client().schema(request).await)?.into_inner();
     merge_roles(database).await?;
     labels::put(server, &epoch_key(database), &database.request.epoch.unwrap_or_default()).await?;
+    labels::put(server, &slotless_key(database.slots), &true).await?;
     {
         // The fence is complete only while every database is read-only.
         let _held = fence::hold(view.node()).await;
@@ -154,7 +155,7 @@ pub(super) async fn copy(database: &Database<'_>, server: &Session) -> Result<()
     if slots::find(server, &database.own.slot).await?.is_none_or(|slot| !slot.confirmed.is_valid()) {
         database.create_slot().await?;
     }
-    Ok(())
+    labels::put(server, &slotless_key(database.slots), &false).await
 }
 
 pub(super) async fn suspend(database: &Database<'_>, server: &Session) -> Result<()> {
@@ -218,7 +219,9 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
     }
     set_aside(database, server).await?;
     // The slot is the only record of local writes.
-    if !unmonitored_writes(view, database.slots).await.is_ok_and(|rows| rows.is_empty()) {
+    if unmonitored_writes(view, database.slots).await.is_ok_and(|rows| rows.is_empty()) {
+        labels::put(server, &slotless_key(database.slots), &true).await?;
+    } else {
         labels::put(server, &epoch_key(database), &u64::MAX).await?;
     }
     database.drop_slots(server).await?;

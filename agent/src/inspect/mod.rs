@@ -153,6 +153,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     let Some(node) = &query.node else { return NodeFacts::default() };
     let mut places = vec![node.data_dir.clone(), node.bin_dir.clone(), node.socket_dir.clone()];
     places.extend(node.tablespaces.iter().map(|space| space.to.clone()));
+    places.extend((!node.wal_dir.is_empty()).then(|| node.wal_dir.clone()));
     if let Some(hanging) = mounts::hanging(places).await {
         let data_dir =
             DirectoryFacts { path: node.data_dir.clone(), hanging: hanging.clone(), ..Default::default() };

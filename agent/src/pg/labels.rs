@@ -31,11 +31,13 @@ pub async fn put(session: &Session, key: &str, value: &impl Serialize) -> Result
     session.fetch(sql, &[&key, &json]).await.map(drop).with_context(context)
 }
 
-/// The keys of the records that name the node from which large objects or unlogged tables were last copied.
+/// The keys of the records that name the node from which large objects or unlogged tables were last copied. By itself, it
+/// is the key of their default.
 pub const SOURCE: &str = "source of";
 
 /// Makes these records match no node, because even the same one may have been rewound meanwhile.
 pub async fn distrust_sources(session: &Session) -> Result<()> {
+    put(session, SOURCE, &"").await?;
     let sql = "UPDATE pg_shseclabel SET label = '\"\"' WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
     session.fetch(sql, &[&SOURCE]).await.map(drop).with_context(|| "could not record the failover")
 }

@@ -5,6 +5,7 @@ use pgleap_proto::states::LossKind;
 
 use super::Resync;
 use super::tasks::Tasks;
+use crate::continuity::own_slots::may_hide_writes;
 use crate::deletions::{Evidence, Statement};
 use crate::error::{Code, Result, StepError, required};
 use crate::saving::{Data, Saver};
@@ -60,13 +61,15 @@ impl Resync<'_> {
     /// Releases the stale tables. The task of one that cannot be saved fails. With `accepted`, releases only those.
     pub(super) async fn release(&self, tasks: &Tasks, accepted: Option<&[String]>) -> Result<()> {
         let (node, database) = (required(&self.params.node, "node")?, tasks.database.as_str());
+        let (state_dir, operation) = (&self.compare.config.state_dir, self.compare.operation);
         for row in tasks.query(DUE, &[]).await? {
             let (token, table, gap): (&str, &str, &str) = (row.get(0), row.get(1), row.get(2));
             let evidence = match accepted {
                 Some(accepted) if accepted.contains(&consent(database, table)) => Some(Evidence::Consent),
                 // The caller's transaction locks the tables.
                 Some(_) => continue,
-                None => (!row.get::<_, bool>(3)).then_some(Evidence::Replicated),
+                None if row.get(3) || may_hide_writes(state_dir, operation, &tasks.session).await? => None,
+                None => Some(Evidence::Replicated),
             };
             match Box::pin(self.saver().pass((node, database), Data::Table(table), evidence)).await {
                 Ok((evidence, file)) => {

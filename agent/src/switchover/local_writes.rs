@@ -95,10 +95,29 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     Ok(rows.iter().map(local_writes).collect())
 }
 
-/// The local writes in a database that is not monitored. A copy has no slot until it is complete.
+/// The label of a copy that has no local writes although it has no slot: it is incomplete, or about to be dropped.
+pub(crate) fn slotless_key(facts: &SideDatabase) -> String {
+    format!("without slot {}", facts.forward_slot)
+}
+
+/// The local writes in a database that is not monitored. Fails if its copy has lost the slot that records them.
 pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Result<Vec<StrayRows>> {
-    let slot = pg::slots::find(&sql::connect_any(view.node()).await?, view.own_slot(facts)).await?;
-    let Some(slot) = slot.filter(|slot| slot.confirmed.is_valid()) else { return Ok(Vec::new()) };
+    let server = sql::connect_any(view.node()).await?;
+    let slot = pg::slots::find(&server, view.own_slot(facts)).await?;
+    let Some(slot) = slot.filter(|slot| slot.confirmed.is_valid()) else {
+        let copies =
+            concat!("SELECT FROM pg_subscription WHERE ", pgleap_common::unsplit!("subslotname"), " = $1");
+        let copies = server.execute(copies, &[&view.upstream_slot(facts)]).await;
+        if copies.with_context(|| "could not list subscriptions")? == 0
+            || pg::labels::get(&server, &slotless_key(facts)).await? == Some(true)
+        {
+            return Ok(Vec::new());
+        }
+        return Err(StepError::unspecified(format!(
+            "database \"{}\" has lost its replication slot",
+            facts.database
+        )));
+    };
     // Either cluster's database may have been renamed.
     let database =
         Database { facts: facts.clone(), session: sql::connect(view.node(), &slot.database).await? };

@@ -75,7 +75,7 @@ use tokio::time::Instant;
 
 pub(crate) use after_failover::restore_subscription;
 pub(crate) use leadership::leadership;
-pub(crate) use local_writes::unmonitored_writes;
+pub(crate) use local_writes::{slotless_key, unmonitored_writes};
 pub(crate) use lockout_record::forget;
 pub use memory::Memory;
 pub use only_copies::only_copies;

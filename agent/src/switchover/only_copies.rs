@@ -10,6 +10,7 @@ use super::handover::overwrite;
 use super::view::View;
 use super::{advance_idle, unmonitored_writes};
 use crate::config::AgentConfig;
+use crate::continuity::own_slots::may_hide_writes;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{self, Session, ident};
@@ -48,7 +49,13 @@ pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Resul
     if !query.catalogs {
         return Ok(found);
     }
-    let databases = sql::connect_any(view.node()).await?.query(DATABASES, &[&view.subscription()]).await;
+    let (server, operation) = (sql::connect_any(view.node()).await?, &view.cluster.operation);
+    if query.local_writes && may_hide_writes(&config.state_dir, operation, &server).await? {
+        let text =
+            format!("any rows written on the subscriber just before node {} was promoted", view.node().name);
+        found.push(LossKind::Unvalidated.of("", text));
+    }
+    let databases = server.query(DATABASES, &[&view.subscription()]).await;
     for row in databases.with_context(|| "could not list databases")? {
         let name: &str = row.get(0);
         let copies = of_database(view, query, name, [1, 2, 3].map(|at| row.get(at))).await;

@@ -140,7 +140,11 @@ fn explain(error: &StepError, program: &Program, seed: &Node, node: &Node) -> St
                 seed.data_dir, node.data_dir, node.host
             ),
         )
-        .with_hint(format!("See its reports below and in \"{}/pg_upgrade_output.d\".", node.data_dir))
+        .with_hint(if cause.contains("query to get data of sequence") {
+            "Cancel the operation and start it again. The conversion then repairs the sequence.".to_owned()
+        } else {
+            format!("See its reports below and in \"{}/pg_upgrade_output.d\".", node.data_dir)
+        })
     };
     explained.with_evidence(details).with_evidence(error.evidence.iter().cloned())
 }
@@ -331,7 +335,7 @@ mod tests {
         let new = Node { data_dir: dir.path().display().to_string(), ..node("18", "") };
         let failed = StepError::unspecified("exit code 1");
         let error = explain(&failed, &Program::new("/b/pg_upgrade"), &node("15", ""), &new);
-        assert!(error.message.ends_with(cause), "{error}");
+        assert!(error.message.ends_with(cause) && error.hint.starts_with("Cancel"), "{error}");
     }
 
     #[test]

@@ -239,6 +239,13 @@ impl Progress {
     }
 }
 
+/// Whether a comparison of everything has ended since this time, and none of its differences remains.
+pub fn is_equal_since(state_dir: &Path, operation: &str, since: u64) -> Result<bool> {
+    let whole = records::load::<Completed>(state_dir, operation, RESULTS[0])?;
+    Ok(whole
+        .is_some_and(|whole| whole.at >= since && whole.unresolved.is_some_and(|tables| tables.is_empty())))
+}
+
 /// The latest results of an operation, for its status.
 pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     let now = now();
@@ -283,7 +290,8 @@ pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
     interrupt(state_dir, operation)
 }
 
-fn now() -> u64 {
+/// Seconds since 1970.
+pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

@@ -120,3 +120,15 @@ fn large_objects_and_unlogged_rows_are_saved_after_a_failover() {
         assert_eq!(saved(&pair), ["loid,pageno,data\n2,0,\\x61\n", "v\n2\n"]);
     });
 }
+
+#[test]
+fn failover_before_the_first_copy_is_not_forgotten() {
+    scenario("saved::failover_before_the_first_copy_is_not_forgotten", async || {
+        let pair = crate::handover::pair_with("SELECT").await;
+        run_locally(&pair, Side::New, "SELECT lo_from_bytea(2, 'a')");
+        labels::distrust_sources(&sql::connect_any(&pair.new.node).await.unwrap()).await.unwrap();
+        let background = Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls);
+        background.await.unwrap().copy_large_objects(&pair.cluster.databases[0]).await.unwrap();
+        assert_eq!(saved(&pair), ["loid,pageno,data\n2,0,\\x61\n"]);
+    });
+}

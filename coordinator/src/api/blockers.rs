@@ -101,7 +101,8 @@ impl Api {
         topology: &TrafficTopology,
         accepted: &[String],
     ) -> Result<Results, Diagnostic> {
-        let inspection = async { self.inspect_primaries(operation, topology, accepted).await.blockers };
+        let inspection =
+            async { Box::pin(self.inspect_primaries(operation, topology, accepted)).await.blockers };
         let replication = async {
             let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
             let limits = (&operation.plan.traffic, accepted);

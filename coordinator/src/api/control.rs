@@ -26,9 +26,9 @@ impl Api {
         let CancelRequest { name, request_id, accept } = request;
         validate_accept(&accept, &[])?;
         let cancel = |operation| Command::Cancel { operation };
-        self.check_deletions(peer, ("cancel", &accept), (&name, &request_id), cancel).await?;
-        let operation =
-            self.propose_for(peer, Target::OperationOrRollout(&name), &request_id, cancel).await?;
+        let operation = self
+            .propose_accepting(peer, Target::OperationOrRollout(&name), (&request_id, &accept), cancel)
+            .await?;
         Ok(CancelReply { operation })
     }
 
@@ -48,7 +48,8 @@ impl Api {
         let carried =
             if carry { self.copy_local_writes(peer, &name, &request_id).await? } else { Vec::new() };
         let command = |operation| redirect.unwrap_or(Command::Retry { operation });
-        let operation = self.propose_for(peer, Target::Operation(&name), &request_id, command).await?;
+        let operation =
+            self.propose_accepting(peer, Target::Operation(&name), (&request_id, &accept), command).await?;
         Ok(RetryReply { operation, carried })
     }
 
@@ -132,11 +133,11 @@ impl Api {
         peer: &Peer,
         request: AbandonRequest,
     ) -> Result<AbandonReply, Status> {
-        let AbandonRequest { name, host, request_id } = request;
+        let AbandonRequest { name, host, request_id, accept } = request;
+        validate_accept(&accept, &[])?;
         let operation = self
-            .propose_for(peer, Target::Operation(&name), &request_id, |operation| Command::Abandon {
-                operation,
-                host,
+            .propose_accepting(peer, Target::Operation(&name), (&request_id, &accept), |operation| {
+                Command::Abandon { operation, host }
             })
             .await?;
         Ok(AbandonReply { operation })
@@ -149,10 +150,11 @@ impl Api {
     ) -> Result<ConvertReply, Status> {
         let ConvertRequest { name, node, request_id, accept } = request;
         validate_accept(&accept, &[])?;
-        let convert = |operation| Command::ConvertMember { operation, node: node.clone() };
-        self.check_deletions(peer, ("convert", &accept), (&name, &request_id), convert).await?;
+        let convert = |operation| Command::ConvertMember { operation, node };
         Ok(ConvertReply {
-            operation: self.propose_for(peer, Target::Operation(&name), &request_id, convert).await?,
+            operation: self
+                .propose_accepting(peer, Target::Operation(&name), (&request_id, &accept), convert)
+                .await?,
         })
     }
 }

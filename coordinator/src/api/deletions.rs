@@ -1,5 +1,4 @@
-//! The gate for every command that deletes data on the subscriber. It collects the evidence; `pgleap_core::deletions`
-//! decides.
+//! Collects the evidence for every command that deletes data, before it is logged. `pgleap_core::deletions` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,27 +46,27 @@ impl Api {
         Ok(ListDeletionsReply { operation: after.id.clone(), deletions: deletions::list(&after), losses })
     }
 
-    /// Refuses a `cancel`, `finish` or `convert` unless all its losses are accepted.
+    /// Refuses a command unless all its losses are accepted.
     pub(super) async fn check_deletions(
         &self,
         peer: &Peer,
-        (verb, accepted): (&str, &[String]),
-        (name, request_id): (&str, &str),
-        command: impl FnOnce(String) -> Command,
+        found: &Operation,
+        command: &Command,
+        accepted: &[String],
     ) -> Result<(), Status> {
-        let state = self.raft.read().await.map_err(refused)?.state;
-        // The log answers a repeated request. Cancelling a rollout affects only operations that have not started.
-        if state.requests.get(request_id).is_some() || state.rollouts.contains_key(name) {
+        let Some(verb) = deletions::verb(command) else { return Ok(()) };
+        // Passing the command on would skip the gate if the state changed in between.
+        let after = found.preview(command).map_err(|rejection| precondition(rejection.diagnostic()))?;
+        let extent = deletions::extent(found, &after);
+        if extent == Extent::Nothing {
             return Ok(());
         }
-        let found = find(&state, name)?;
-        // Passing the command on would skip the gate if the state changed in between.
-        let after = found
-            .preview(&command(found.id.clone()))
-            .map_err(|rejection| precondition(rejection.diagnostic()))?;
         let losses = Box::pin(self.losses(found, &after)).await;
-        let saved = Box::pin(self.saved(found)).await;
-        if find(&self.raft.latest().state, name)?.traffic.count != found.traffic.count {
+        let saved = match extent {
+            Extent::Cluster | Extent::LocalWrites => Box::pin(self.saved(found, true)).await,
+            _ => Vec::new(),
+        };
+        if find(&self.raft.latest().state, &found.id)?.traffic.count != found.traffic.count {
             let error =
                 Diagnostic::new(Code::WrongOperationState, "writes were switched during the inspection");
             return Err(precondition(error.with_hint("Run the command again.")));
@@ -110,13 +109,17 @@ impl Api {
         let Some(topology) = &operation.plan.traffic_topology() else { return Vec::new() };
         let subscriber = topology.leader(operation.traffic.writer.other());
         let mut losses = match deletions::extent(operation, after) {
-            Extent::Nothing => Vec::new(),
+            Extent::Nothing => return Vec::new(),
+            Extent::Copies => self.other_primary(operation, topology).await.err().into_iter().collect(),
             // The primary has everything that its standby has.
             Extent::Standby => {
                 let error = self.inspect_neighbors(subscriber, true, RESPONSE_TIMEOUT).await.err();
                 Vec::from_iter(error.map(|error| uninspected(&subscriber.what.name, &error)))
             }
-            Extent::LocalWrites => self.local_writes(operation).await,
+            Extent::LocalWrites => {
+                self.only_copies(operation, OnlyCopiesQuery { local_writes: true, ..Default::default() })
+                    .await
+            }
             Extent::Cluster => self.all_only_copies(operation, topology).await,
         };
         if after.status == Lifecycle::Finishing && deletions::expects_standby(operation) {
@@ -135,7 +138,8 @@ impl Api {
         losses
     }
 
-    /// The rows that were written on the subscriber. It is fenced, so a failed search counts only after a sign of such rows.
+    /// The rows that were written on the subscriber, for a command that keeps or saves them. A failed search counts only
+    /// after a sign of such rows.
     pub(super) async fn local_writes(&self, operation: &Operation) -> Vec<OnlyCopy> {
         let mut found =
             self.only_copies(operation, OnlyCopiesQuery { local_writes: true, ..Default::default() }).await;
@@ -156,12 +160,12 @@ impl Api {
 
     async fn all_only_copies(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
         let (writer, has_written) = (operation.traffic.writer, has_accepted_writes(operation));
-        let [publisher, subscriber] = [writer, writer.other()].map(|side| &topology.leader(side).what.name);
-        let (publisher_databases, unlisted) = match self.agents.list_databases(operation).await {
-            Ok(databases) => (databases.into_iter().map(|one| one.name).collect(), None),
-            Err(error) => {
+        let subscriber = &topology.leader(writer.other()).what.name;
+        let (publisher_databases, is_listed) = match self.agents.list_databases(operation).await {
+            Ok(databases) => (databases.into_iter().map(|one| one.name).collect(), true),
+            Err(_) => {
                 let planned = topology.cluster.databases.iter().map(|one| one.database.clone());
-                (planned.chain(["template1".to_owned()]).collect(), Some(error.message))
+                (planned.chain(["template1".to_owned()]).collect(), false)
             }
         };
         let query = OnlyCopiesQuery {
@@ -171,26 +175,13 @@ impl Api {
             ..Default::default()
         };
         let mut found = self.only_copies(operation, query).await;
-        // Otherwise the log is the evidence that the subscriber is a mere copy.
-        let may_differ = has_written || may_have_own_rows(operation) || deletions::has_failed_over(operation);
-        found.retain(|one| !is_uninspected(one) || may_differ);
+        let is_disposable = deletions::is_disposable(operation, &topology.leader(writer.other()).host);
+        found.retain(|one| !(is_uninspected(one) && is_disposable));
         let mut may_be_ahead = deletions::may_be_ahead(operation);
-        if let Some(error) = unlisted {
-            let nodes = self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await;
-            let primaries = Vec::from_iter(nodes.iter().filter(|(_, found)| {
-                found
-                    .as_ref()
-                    .is_ok_and(|found| found.as_ref().is_none_or(|found| found.receiver_name.is_empty()))
-            }));
-            // The operation has not followed this failover yet.
-            may_be_ahead |= primaries
-                .iter()
-                .any(|(at, found)| at.what.name != *publisher && matches!(found, Ok(Some(_))));
-            if primaries.is_empty() {
-                let text = format!(
-                    "possibly all data, because no primary of the {writer} cluster responds: {error}"
-                );
-                found.push(LossKind::Uninspected.of(publisher, text));
+        if !is_listed {
+            match self.other_primary(operation, topology).await {
+                Ok(is_promoted) => may_be_ahead |= is_promoted,
+                Err(loss) => found.push(loss),
             }
         }
         if may_be_ahead {
@@ -215,6 +206,31 @@ impl Api {
             Err(failure) => found.push(uninspected(subscriber, &failure.error.message)),
         }
         found
+    }
+
+    /// Fails unless the cluster that stays has a primary. Returns whether the operation has yet to follow its promotion.
+    async fn other_primary(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Result<bool, OnlyCopy> {
+        let writer = operation.traffic.writer;
+        let planned = &topology.leader(writer).what.name;
+        let (mut is_promoted, mut reason) = (None, "it is a standby".to_owned());
+        for (at, found) in self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await {
+            match found {
+                // An agent before 0.3 does not report the role.
+                Ok(found) if found.as_ref().is_none_or(|found| found.receiver_name.is_empty()) => {
+                    *is_promoted.get_or_insert(false) |= at.what.name != *planned && found.is_some();
+                }
+                Err(error) if at.what.name == *planned => reason = error,
+                _ => {}
+            }
+        }
+        let text = format!(
+            "possibly all data, because no primary of the {writer} cluster responds (node {planned}: {reason})"
+        );
+        is_promoted.ok_or_else(|| LossKind::Uninspected.of(planned, text))
     }
 
     async fn only_copies(&self, operation: &Operation, query: OnlyCopiesQuery) -> Vec<OnlyCopy> {
@@ -255,21 +271,24 @@ impl Api {
         }
     }
 
-    /// The files that the agents have saved, also on former primaries. The status reports an agent that is down.
-    pub(super) async fn saved(&self, operation: &Operation) -> Vec<OnlyCopy> {
+    /// The files that the agents have saved, also on former primaries. The final list also names the hosts that do not
+    /// respond.
+    pub(super) async fn saved(&self, operation: &Operation, is_final: bool) -> Vec<OnlyCopy> {
         let Some(topology) = operation.plan.traffic_topology() else { return Vec::new() };
         let query = OnlyCopiesQuery { cluster: Some(topology.cluster), saved: true, ..Default::default() };
         let request = InspectRequest { only_copies: Some(query), ..InspectRequest::default() };
         let hosts = BTreeMap::from_iter(topology.nodes.iter().map(|(_, at)| (&at.host, at)));
         let calls = Vec::from_iter(
-            hosts.into_values().map(|at| self.inspect_host(at, request.clone(), false, LIST_TIMEOUT)),
+            hosts.values().map(|at| self.inspect_host(at, request.clone(), false, LIST_TIMEOUT)),
         );
-        join_all(calls)
-            .await
-            .into_iter()
-            .filter_map(|reply| reply.ok()?.only_copies)
-            .flat_map(|all| all.found)
-            .collect()
+        let listed = hosts.keys().zip(join_all(calls).await).flat_map(|(host, reply)| match reply {
+            Ok(reply) => reply.only_copies.unwrap_or_default().found,
+            Err(_) => {
+                let text = format!("replaced data may be saved in state_dir/saved/{} on host {host}, whose agent did not respond", operation.id);
+                Vec::from_iter(is_final.then(|| LossKind::Saved.of(host, text)))
+            }
+        });
+        listed.collect()
     }
 }
 

@@ -130,7 +130,7 @@ impl Api {
                 }
             }
         };
-        Ok(timeout(limit, calls).await.map_err(|_| no_response(limit))??.into_inner())
+        Ok(timeout(limit, Box::pin(calls)).await.map_err(|_| no_response(limit))??.into_inner())
     }
 }
 

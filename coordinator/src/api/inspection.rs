@@ -94,7 +94,7 @@ impl Api {
             let (inspection, left_behind, saved) = tokio::join!(
                 api.inspect_primaries(&operation, &topology, &[]),
                 Box::pin(api.left_behind(&operation)),
-                Box::pin(api.saved(&operation))
+                Box::pin(api.saved(&operation, false))
             );
             let mut inspection = Inspection { only_copies: [left_behind, saved].concat(), ..inspection };
             sender.send_modify(|cached| {

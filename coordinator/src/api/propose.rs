@@ -34,9 +34,26 @@ impl Api {
         request_id: &str,
         command: impl FnOnce(String) -> Command,
     ) -> Result<String, Status> {
+        self.propose_accepting(peer, target, (request_id, &[]), command).await
+    }
+
+    /// As [`Api::propose_for`], with the operator's consent to these losses.
+    pub(super) async fn propose_accepting(
+        &self,
+        peer: &Peer,
+        target: Target<'_>,
+        (request_id, accepted): (&str, &[String]),
+        command: impl FnOnce(String) -> Command,
+    ) -> Result<String, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let id = target.id(&state)?;
-        let reply = self.raft.propose(&peer.to_string(), given(request_id), command(id)).await;
+        // The log answers a repeated request. Cancelling a rollout affects only operations that have not started.
+        let operation = state.operations.get(&id).filter(|_| state.requests.get(request_id).is_none());
+        let command = command(id);
+        if let Some(operation) = operation {
+            Box::pin(self.check_deletions(peer, operation, &command, accepted)).await?;
+        }
+        let reply = self.raft.propose(&peer.to_string(), given(request_id), command).await;
         match reply.map_err(refused)? {
             Reply::Operation { id } => Ok(id),
             Reply::Rollout { id } if matches!(target, Target::OperationOrRollout(_)) => Ok(id),

@@ -206,9 +206,10 @@ impl Api {
             }
         }
         let command = |operation| finish_command(operation, &request);
-        self.check_deletions(peer, ("finish", accept), (name, request_id), command).await?;
         Ok(FinishReply {
-            operation: self.propose_for(peer, Target::Operation(name), request_id, command).await?,
+            operation: self
+                .propose_accepting(peer, Target::Operation(name), (request_id, accept), command)
+                .await?,
         })
     }
 }

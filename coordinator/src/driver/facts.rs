@@ -80,6 +80,7 @@ impl Agents {
             Ok(reply.into_inner())
         };
         let late = || Err(format!("{address}: {}", no_response(INSPECT_TIMEOUT)));
-        tokio::time::timeout(INSPECT_TIMEOUT, ask).await.unwrap_or_else(|_| late())
+        // Callers nest and join this future, and each level would copy it on the stack.
+        tokio::time::timeout(INSPECT_TIMEOUT, Box::pin(ask)).await.unwrap_or_else(|_| late())
     }
 }

@@ -231,7 +231,8 @@ impl Backend for FakeAgent {
         });
         // Scripted facts about other nodes go to every caller.
         let nodes = found.collect::<Option<Vec<_>>>().filter(|nodes| !nodes.is_empty());
-        Ok(InspectReply { nodes: nodes.unwrap_or(known.nodes), ..known })
+        let only_copies = request.only_copies.map(|_| Default::default());
+        Ok(InspectReply { nodes: nodes.unwrap_or(known.nodes), only_copies, ..known })
     }
 
     fn run_step(&self, request: StepRequest) -> Result<PendingOutcome, Status> {

@@ -25,7 +25,12 @@ pub(super) fn inspect(cluster: &SwarmCluster, host: &str, request: &InspectReque
         ..HostFacts::default()
     };
     let nodes = request.nodes.iter().map(|query| node(cluster, query)).collect();
-    InspectReply { host: Some(facts), nodes, ..InspectReply::default() }
+    InspectReply {
+        host: Some(facts),
+        nodes,
+        only_copies: Some(Default::default()),
+        ..InspectReply::default()
+    }
 }
 
 fn node(cluster: &SwarmCluster, query: &NodeQuery) -> NodeFacts {

@@ -149,6 +149,13 @@ async fn database_with_a_local_write_stays_until_it_is_saved() -> Result<()> {
     run(s, "database suspend ledger tenant").await?;
     new.execute("tenant", "SET transaction_read_only = off; INSERT INTO t VALUES (7)").await?;
     refused(s, "cancel ledger", "loss:local-writes:tenant").await?;
+    // As the WAL guard would.
+    new.execute(
+        "tenant",
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = 'tenant'",
+    )
+    .await?;
+    refused(s, "cancel ledger", "has lost its replication slot").await?;
     refused(s, "database exclude ledger tenant --yes", "PGL-8025").await?;
     let kept = new.until("postgres", "SELECT datname FROM pg_database WHERE datconnlimit = 0").await?;
     ensure!(new.value(&kept, "TABLE t").await?.as_deref() == Some("7"));
@@ -165,6 +172,59 @@ async fn database_with_a_local_write_stays_until_it_is_saved() -> Result<()> {
     run(s, "cancel ledger --wait").await?;
     let status = run(s, "status ledger").await?;
     ensure!(status.contains("1 file: tenant.") && obstacle.is_dir(), "{status}");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreported_local_write_survives_a_failover_of_the_subscriber() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    scenario.omit_balancer().await?;
+    scenario.prepare_for_switchover().await?;
+    let [primary, standby] = [0, 1].map(|at| scenario.fleet.new[at].clone());
+    scenario.fleet.kill_agent("n1");
+    primary.execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (7)").await?;
+    standby.catch_up(&primary).await?;
+    primary.kill().await?;
+    scenario.fleet.start_agent("n1").await?;
+    refused(&scenario, "cancel ledger", "loss:uninspected:n1").await?;
+    refused(&scenario, "finish ledger --yes --stay-on 15 --accept dependents", "loss:uninspected:n1").await?;
+    standby.execute("postgres", "SELECT pg_promote()").await?;
+    scenario.until_adopted(Side::New).await?;
+    scenario.until_repaired(Side::Old).await?;
+
+    refused(&scenario, "cancel ledger", "loss:unvalidated").await?;
+    scenario.fleet.pgleap(&["validate", "ledger"]).await?;
+    run(&scenario, "resync ledger --database shop --tables shop.empty").await?;
+    scenario.cancel().await?;
+    let status = run(&scenario, "status ledger").await?;
+    ensure!(status.contains("1 file: shop.shop.empty."), "{status}");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn seed_is_kept_while_the_old_cluster_is_down() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let held = scenario.fleet.hold_phase("seed").await?;
+    scenario.start().await?;
+    scenario.fleet.held(&held.process, &held.name, LIMIT).await?;
+    for node in &scenario.fleet.old.nodes {
+        node.kill().await?;
+    }
+    scenario.fleet.release(&held.process, &held.name)?;
+    let s = &scenario;
+    s.fleet.wait_stopped("the conversion to fail", LIMIT).await?;
+    refused(s, "cancel ledger", "loss:uninspected:o1").await?;
+    // The consent to the cancel may be days old when it is resumed.
+    run(s, "cancel ledger --accept loss:uninspected:o1").await?;
+    s.fleet.wait_stopped("the cancel to stop", LIMIT).await?;
+    for line in ["retry ledger", "abandon ledger o1 --yes"] {
+        refused(s, line, "loss:uninspected:o1").await?;
+    }
+    ensure!(s.fleet.seed(&s.fleet.new[0]).data_dir.join("base").exists());
+    run(s, "abandon ledger o1 --yes --accept loss:uninspected:o1").await?;
+    s.fleet.wait_for("the end", LIMIT, |status| status.state == "cancelled").await?;
     scenario.fleet.passed();
     Ok(())
 }

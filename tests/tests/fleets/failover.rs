@@ -156,6 +156,7 @@ async fn new_cluster_failover_before_switchover_is_survived() -> Result<()> {
     scenario.fleet.start_agent(&former).await?;
     scenario.wait_until_fenced(&promoted, DETECTION_TIMEOUT).await?;
     scenario.write_more(100).await?;
+    scenario.fleet.pgleap_ok(&["validate", "ledger"]).await?;
     scenario.cancel().await?;
     scenario.write_more(100).await?;
     ensure!(scenario.failed() == 0, "clients of the old cluster saw failures");

@@ -135,10 +135,13 @@ async fn outlives_the_agent(hosts: &Hosts, inventory: &Inventory) -> Result<()> 
     alive().context("after restart and kill of the agent")?;
     ensure!(pid()? == before, "the server was restarted");
 
+    let (other, saved) = (hosts.machine("h1"), "/var/lib/pgleap/agent/saved/op/rows.csv");
+    other.ssh(&format!("install -D /dev/null {saved}"))?;
     inventory
         .play(hosts, "uninstall", 2, &["-e", "agent_purge=true", "-e", "coordinator_purge=true"])
         .await?;
     machine.ssh("test ! -e /usr/bin/pgleap-agent -a ! -e /var/lib/pgleap/agent")?;
+    ensure!(other.ssh("find /var/lib/pgleap/agent -type f")?.trim() == saved);
     alive().context("after removal of the agent")?;
     // Stopping the unit requests a fast shutdown.
     machine.ssh(&format!("systemctl stop '{unit}'"))?;

@@ -25,7 +25,10 @@ fn imports(source: &Path) -> Result<Modules> {
         }
         let name = path.strip_prefix(source)?.to_string_lossy().into_owned();
         let module = first_word(&name);
-        if name.contains("test") || ["lib", "main", "simulation", "golden"].contains(&module.as_str()) {
+        if name.contains("test")
+            || name.contains("properties")
+            || ["lib", "main", "simulation", "golden"].contains(&module.as_str())
+        {
             continue;
         }
         let text = std::fs::read_to_string(&path)?;

@@ -77,7 +77,10 @@ pub(super) async fn release(
     all: Vec<Data<'_>>,
 ) -> Result<Evidence> {
     let key = format!("{} {}", labels::SOURCE, key(kind, database));
-    let source = labels::get::<String>(session, &key).await?;
+    let source = match labels::get::<String>(session, &key).await? {
+        None => labels::get(session, labels::SOURCE).await?,
+        source => source,
+    };
     let evidence = source.as_ref().is_none_or(|node| *node == link.node.name).then_some(Evidence::Replicated);
     for data in all {
         Box::pin(saver.pass((view.node(), &database.database), data, evidence)).await?;

@@ -16,7 +16,18 @@ pub(super) const CHECK: Check = Check {
 fn run(view: &View<'_>) -> Verdict {
     let major = view.cluster.old.version;
     if PgVersion(major).has(Feature::ApplyAsOwner) {
-        return Some(Vec::new());
+        let note = |at, all: &[String]| {
+            let message = format!(
+                "the subscriber runs these functions, whose owners can thus change rows there: {}",
+                few(all)
+            );
+            Problem::note(
+                at,
+                message,
+                "Unless you trust them, run \"pgleap validate\" before each switchover.",
+            )
+        };
+        return in_databases(view, |db| &db.applied_functions, note);
     }
     let note = |subject, what: &str, names: &[String]| {
         Problem::note(
@@ -48,5 +59,7 @@ mod tests {
         let mut case = healthy();
         case.database("app").applied_functions.push("public.f(integer) (owner app)".into());
         case.expect("apply-privileges", Note, "public.f(integer) (owner app)");
+        case.cluster.old.version = 16;
+        case.expect("apply-privileges", Note, "change rows there: public.f");
     }
 }

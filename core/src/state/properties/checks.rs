@@ -2,6 +2,7 @@
 //! command.
 
 use super::*;
+use crate::deletions::{self, Extent};
 
 /// Checks that exactly the requests of users are in the audit log, with the user who asked.
 pub(super) fn check_audit(before: &State, after: &State, envelope: &Envelope, accepted: bool) {
@@ -71,13 +72,16 @@ pub(super) fn check_start(before: &State, command: &Command, position: Position,
 }
 
 /// Checks that only a valid decision changes the write owner. It may change back once for each decision, if
-/// the target accepted no connection and its host was abandoned.
+/// the target accepted no connection and its host was abandoned. Only an inspected command begins a deletion.
 pub(super) fn check_write_owner(before: &State, after: &State, command: &Command, position: Position) {
     for (id, new) in &after.operations {
         let Some(old) = before.operations.get(id) else {
             assert_eq!((new.traffic.writer, new.traffic.count), (Side::Old, 0));
             continue;
         };
+        if old.is_upgrading() && deletions::extent(old, new) != Extent::Nothing {
+            assert!(deletions::verb(command).is_some(), "{command:?} deletes without an inspection");
+        }
         if let Command::TakeBack { attempt, .. } = command
             && old.traffic.writer != new.traffic.writer
         {
