@@ -175,9 +175,14 @@ pub fn list(after: &Operation) -> Vec<String> {
         _ => return Vec::new(),
     };
     let directory = |node: &Node| {
-        let Node { data_dir, name, host, .. } = node;
+        let Node { data_dir, wal_dir, name, host, .. } = node;
+        let wal = if wal_dir.is_empty() {
+            "the target of a pg_wal link".to_owned()
+        } else {
+            format!("\"{wal_dir}\"")
+        };
         format!(
-            "data directory \"{data_dir}\" of node {name} on host {host}, with its files in tablespaces{condition}"
+            "data directory \"{data_dir}\" of node {name} on host {host}, with its files in tablespaces and in {wal}{condition}"
         )
     };
     let objects = (after.status != Status::Ready).then(|| {

@@ -9,6 +9,7 @@ use nix::unistd::{AccessFlags, eaccess};
 use pgleap_proto::agent::DirectoryFacts;
 
 use crate::config::AgentConfig;
+use crate::pg::data_dir::is_wal;
 use crate::pg::marker::first_entry;
 
 pub(super) fn facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
@@ -27,6 +28,22 @@ pub(super) fn facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
         allowed: config.allows(directory),
         hanging: String::new(),
     }
+}
+
+/// The facts of a new node's WAL directory, or of a server's directory that contains it once links are resolved.
+pub(super) fn wal_facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
+    let Some(owner) = enclosing_server(Path::new(path)) else { return facts(config, path) };
+    facts(config, &owner.to_string_lossy())
+}
+
+fn enclosing_server(path: &Path) -> Option<PathBuf> {
+    path.ancestors().filter_map(|named| named.canonicalize().ok()).find_map(|resolved| {
+        let owner = resolved.ancestors().find_map(|one| match one.parent() {
+            Some(parent) if is_wal(one) && parent.join("archive_status").exists() => Some(parent),
+            _ => one.join("PG_VERSION").exists().then_some(one),
+        });
+        owner.map(Path::to_owned)
+    })
 }
 
 /// The directory itself, or its nearest existing parent.
@@ -66,5 +83,24 @@ mod tests {
         std::fs::write(deep.join("x"), "").unwrap();
         assert!(!facts(&config, &deep.to_string_lossy()).empty);
         assert!(!facts(&config, "/etc").allowed);
+    }
+
+    #[test]
+    fn wal_directory_inside_another_server_is_found() {
+        let temporary = tempfile::tempdir().unwrap();
+        let at = |path: &str| temporary.path().canonicalize().unwrap().join(path);
+        for directory in ["data/PG_VERSION", "wal/archive_status"] {
+            std::fs::create_dir_all(at(directory)).unwrap();
+        }
+        std::os::unix::fs::symlink(at("data"), at("current")).unwrap();
+        std::os::unix::fs::symlink(at("wal"), at("data/pg_wal")).unwrap();
+        for (path, owner) in [
+            ("current/18", Some("data")),
+            ("current/pg_wal/18", Some("data")),
+            ("wal/archive_status", Some("wal")),
+            ("wal/18", None),
+        ] {
+            assert_eq!(enclosing_server(&at(path)), owner.map(at), "{path}");
+        }
     }
 }

@@ -171,7 +171,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         data_dir: Some(directory::facts(config, &node.data_dir)),
         tablespace_dirs: node.tablespaces.iter().map(|t| directory::facts(config, &t.to)).collect(),
         config_dir: config_dir(config, node),
-        wal_dir: (!node.wal_dir.is_empty()).then(|| directory::facts(config, &node.wal_dir)),
+        wal_dir: (!node.wal_dir.is_empty()).then(|| directory::wal_facts(config, &node.wal_dir)),
         linked_wal: Path::new(&node.data_dir)
             .join("pg_wal")
             .read_link()

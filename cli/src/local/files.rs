@@ -138,6 +138,8 @@ impl Installation {
         let tablespaces = new.tablespaces.iter().flat_map(|map| [&map.from, &map.to]);
         let paths =
             [&old.data_dir, &new.data_dir, &old.config_file, &new.config_file].into_iter().chain(tablespaces);
+        let linked_wal =
+            Path::new(&old.data_dir).join("pg_wal").read_link().ok().filter(|path| path.is_absolute());
         let roots: BTreeSet<String> = paths
             .filter_map(|path| {
                 Some(
@@ -149,6 +151,7 @@ impl Installation {
                         .into_owned(),
                 )
             })
+            .chain(linked_wal.map(|path| path.to_string_lossy().into_owned()))
             .chain(["/etc/pgbouncer".to_owned()])
             .collect();
         let agent = serde_json::json!({ "host": LOOPBACK, "listen": old.agent, "state_dir": self.state_dir.join("agent"), "tls_dir": file("agent-tls"), "roots": roots });

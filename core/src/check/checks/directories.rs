@@ -73,6 +73,10 @@ fn wal_problems(view: &View<'_>) -> Vec<Problem> {
         let Some(found) = &new.node.or(new.seed)?.wal_dir else {
             return Some(Problem::error(subject, "its agent is older than 0.4", "Update the agent."));
         };
+        if found.path != *path {
+            let message = format!("it is among the files of the server in {}", found.path);
+            return Some(Problem::error(subject, message, "Specify another directory."));
+        }
         unusable(&subject, found).or_else(|| {
             let hint = "Specify an empty or nonexistent directory, such as a subdirectory.";
             (found.exists && !found.empty)
@@ -166,12 +170,15 @@ mod tests {
         let mut case = healthy();
         case.old(0).linked_wal = "/wal".into();
         case.cluster.new.nodes[0].wal_dir = "/wal/18".into();
-        let absent = DirectoryFacts { allowed: true, writable: true, ..Default::default() };
+        let absent =
+            DirectoryFacts { path: "/wal/18".into(), allowed: true, writable: true, ..Default::default() };
         case.node(0).wal_dir = Some(absent.clone());
         case.expect("directories", Note, "ledger-new-2: its WAL will be in its data directory");
         case.old(0).linked_wal.clear();
         case.node(0).wal_dir = Some(DirectoryFacts { exists: true, ..absent });
         case.expect("directories", Error, "wal_dir /wal/18 of ledger-new-1: the directory is not empty");
+        case.node(0).wal_dir.as_mut().unwrap().path = "/data".into();
+        case.expect("directories", Error, "the server in /data");
         case.node(0).wal_dir = None;
         case.expect("directories", Error, "older than 0.4");
     }
