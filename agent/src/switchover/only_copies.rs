@@ -74,7 +74,12 @@ fn uninspected(view: &View, what: &str, error: &StepError) -> Vec<OnlyCopy> {
 }
 
 async fn local_writes(view: &View, pending: &[SideDatabase]) -> Result<Vec<OnlyCopy>> {
-    let mut tables = advance_idle(&view.cluster, view.node(), view.side).await?.local_rows;
+    // During a cancel, no database is monitored.
+    let mut tables = if view.cluster.databases.iter().all(|one| pending.contains(one)) {
+        Vec::new()
+    } else {
+        advance_idle(&view.cluster, view.node(), view.side).await?.local_rows
+    };
     for database in pending {
         tables.extend(unmonitored_writes(view, database).await?);
     }

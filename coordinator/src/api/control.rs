@@ -1,12 +1,16 @@
 //! `cancel`, `retry`, `convert` and `abandon`.
 
+use std::time::Duration;
+
 use pgleap_common::tls::Peer;
 use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, CancelReply, CancelRequest, CarriedRows, ConvertReply, ConvertRequest,
     RetryReply, RetryRequest,
 };
+use pgleap_proto::states::LossKind;
 use pgleap_proto::traffic::StrayRows;
 use pgleap_proto::{Code, Diagnostic};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::Api;
@@ -15,7 +19,10 @@ use super::error::{UNCHANGED, find, internal, precondition, refused};
 use super::propose::Target;
 use crate::driver::{FailoverVerdict, copy_local_writes, observe_all_nodes};
 use pgleap_core::deletions::has_stopped_with;
-use pgleap_core::state::{Command, Status as Lifecycle};
+use pgleap_core::state::{Command, Operation, Status as Lifecycle};
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Api {
     pub(super) async fn cancel_operation(
@@ -44,6 +51,9 @@ impl Api {
         if !carry && has_stopped_with(found, Code::LocalWrites) && state.requests.get(&request_id).is_none() {
             self.require_consent(peer, found, ("retry", &accept), self.local_writes(found).await).await?;
         }
+        if carry && found.status == Lifecycle::Ready {
+            self.until_stopped_by_local_writes(found).await;
+        }
         let redirect = self.adopt_failover(peer, &name, &request_id).await?;
         let carried =
             if carry { self.copy_local_writes(peer, &name, &request_id).await? } else { Vec::new() };
@@ -51,6 +61,18 @@ impl Api {
         let operation =
             self.propose_accepting(peer, Target::Operation(&name), (&request_id, &accept), command).await?;
         Ok(RetryReply { operation, carried })
+    }
+
+    /// A refusal may advise `--carry` before the monitor has stopped the operation.
+    async fn until_stopped_by_local_writes(&self, operation: &Operation) {
+        let found = Box::pin(self.local_writes(operation)).await;
+        let has_rows = found.iter().any(|one| one.kind == LossKind::LocalWrites.as_str());
+        let is_ready =
+            || find(&self.raft.latest().state, &operation.id).is_ok_and(|now| now.status == Lifecycle::Ready);
+        let started = Instant::now();
+        while has_rows && is_ready() && started.elapsed() < STOP_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Copies rows that were inserted on the subscriber to the publisher.

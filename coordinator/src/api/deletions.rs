@@ -108,9 +108,10 @@ impl Api {
     async fn losses(&self, operation: &Operation, after: &Operation) -> Vec<OnlyCopy> {
         let Some(topology) = &operation.plan.traffic_topology() else { return Vec::new() };
         let subscriber = topology.leader(operation.traffic.writer.other());
-        let mut losses = match deletions::extent(operation, after) {
+        let extent = deletions::extent(operation, after);
+        let mut losses = match extent {
             Extent::Nothing => return Vec::new(),
-            Extent::Copies => self.other_primary(operation, topology).await.err().into_iter().collect(),
+            Extent::Copies => self.writes_since_cancel(operation, topology).await,
             // The primary has everything that its standby has.
             Extent::Standby => {
                 let error = self.inspect_neighbors(subscriber, true, RESPONSE_TIMEOUT).await.err();
@@ -122,6 +123,9 @@ impl Api {
             }
             Extent::Cluster => self.all_only_copies(operation, topology).await,
         };
+        if matches!(extent, Extent::Copies | Extent::LocalWrites) {
+            losses.extend(self.other_primary(operation, topology).await.err());
+        }
         if after.status == Lifecycle::Finishing && deletions::expects_standby(operation) {
             let kept = topology.leader(operation.traffic.writer);
             // `check_dependents` reports a primary that cannot be inspected.
@@ -145,6 +149,21 @@ impl Api {
             self.only_copies(operation, OnlyCopiesQuery { local_writes: true, ..Default::default() }).await;
         found.retain(|one| !is_uninspected(one) || may_have_own_rows(operation));
         found
+    }
+
+    /// The local writes that a stopped cancel can still find, because it has not dropped their slots yet.
+    async fn writes_since_cancel(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
+        if operation.is_upgrading() || !matches!(operation.status, Lifecycle::Stopped(_)) {
+            return Vec::new();
+        }
+        let query = OnlyCopiesQuery {
+            local_writes: true,
+            pending: topology.cluster.databases.clone(),
+            ..Default::default()
+        };
+        let found = self.only_copies(operation, query).await.into_iter().filter(|one| !is_uninspected(one));
+        // They can no longer be carried.
+        found.map(|one| LossKind::Database.of(&one.name, one.description)).collect()
     }
 
     /// What switchovers have left on the subscriber, for the status.
@@ -236,13 +255,14 @@ impl Api {
     async fn only_copies(&self, operation: &Operation, query: OnlyCopiesQuery) -> Vec<OnlyCopy> {
         let Some(topology) = operation.plan.traffic_topology() else { return Vec::new() };
         let (side, is_for_command) = (operation.traffic.writer.other(), query.local_writes);
+        let in_progress = operation.traffic.databases.in_progress().map(|one| &one.database);
         let (at, only_copies) = (
             topology.leader(side),
             Some(OnlyCopiesQuery {
                 cluster: Some(topology.cluster.clone()),
                 side: side.message(),
                 is_clone: !has_accepted_writes(operation),
-                pending: operation.traffic.databases.in_progress().map(|one| one.database.clone()).collect(),
+                pending: in_progress.chain(&query.pending).cloned().collect(),
                 ..query
             }),
         );

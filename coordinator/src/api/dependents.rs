@@ -75,10 +75,9 @@ impl Api {
             return Ok(());
         }
         let message = format!("cannot finish: something may still depend on the {retired} cluster");
-        let command = format!("pgleap finish {} --accept {DEPENDENTS}", operation.plan.cluster);
         Err(Diagnostic::new(Code::DependentsRemain, message)
             .with_detail(format!("Found:\n  {}\n{UNCHANGED}", found.join("\n  ")))
-            .with_hint(format!("Follow these hints, or accept the consequences with \"{command}\".")))
+            .with_hint(format!("Move what depends on it, and start what is down. To accept the consequences, add --accept {DEPENDENTS}.")))
     }
 
     pub(super) async fn inspect_cluster<'t>(

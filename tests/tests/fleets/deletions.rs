@@ -38,6 +38,11 @@ async fn only_copies_need_consent() -> Result<()> {
     run(s, next.trim_start_matches("pgleap ")).await?;
     ensure!(new.value("shop", "TABLE shop.empty").await?.as_deref() == Some("7"));
     s.fleet.wait_done(LIMIT).await?;
+    // The advice also works before the monitor has noticed the row.
+    old.execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (8)").await?;
+    run(s, "retry ledger --carry").await?;
+    ensure!(new.value("shop", "SELECT count(*) FROM shop.empty").await?.as_deref() == Some("2"));
+    s.fleet.wait_done(LIMIT).await?;
 
     new.execute("postgres", "CREATE DATABASE closed ALLOW_CONNECTIONS false").await?;
     refused(s, "reverse ledger", "database \"closed\"").await?;
@@ -204,26 +209,33 @@ async fn unreported_local_write_survives_a_failover_of_the_subscriber() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn seed_is_kept_while_the_old_cluster_is_down() -> Result<()> {
+async fn new_cluster_is_kept_while_the_old_one_is_down() -> Result<()> {
     let mut scenario = Scenario::begin(switching::options(&[])).await?;
-    let held = scenario.fleet.hold_phase("seed").await?;
-    scenario.start().await?;
-    scenario.fleet.held(&held.process, &held.name, LIMIT).await?;
-    for node in &scenario.fleet.old.nodes {
-        node.kill().await?;
-    }
-    scenario.fleet.release(&held.process, &held.name)?;
-    let s = &scenario;
-    s.fleet.wait_stopped("the conversion to fail", LIMIT).await?;
+    scenario.omit_balancer().await?;
+    let (s, old) = (&scenario, scenario.leader(Side::Old));
+    let held = s.fleet.hold_phase("seed").await?;
+    s.start().await?;
+    s.fleet.held(&held.process, &held.name, LIMIT).await?;
+    old.stop(&s.fleet.base).await?;
     refused(s, "cancel ledger", "loss:uninspected:o1").await?;
-    // The consent to the cancel may be days old when it is resumed.
+    old.start(&s.fleet.base).await?;
+    old.until("postgres", "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'").await?;
+    s.fleet.release(&held.process, &held.name)?;
+    s.fleet.wait_done(LIMIT).await?;
+
+    // The consent to a cancel may be days old when it is resumed.
+    old.stop(&s.fleet.base).await?;
     run(s, "cancel ledger --accept loss:uninspected:o1").await?;
     s.fleet.wait_stopped("the cancel to stop", LIMIT).await?;
     for line in ["retry ledger", "abandon ledger o1 --yes"] {
         refused(s, line, "loss:uninspected:o1").await?;
     }
-    ensure!(s.fleet.seed(&s.fleet.new[0]).data_dir.join("base").exists());
-    run(s, "abandon ledger o1 --yes --accept loss:uninspected:o1").await?;
+    s.leader(Side::New)
+        .execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (7)")
+        .await?;
+    old.start(&s.fleet.base).await?;
+    refused(s, "retry ledger", "1 row of table shop.empty").await?;
+    run(s, "retry ledger --accept loss:database:shop").await?;
     s.fleet.wait_for("the end", LIMIT, |status| status.state == "cancelled").await?;
     scenario.fleet.passed();
     Ok(())
