@@ -91,10 +91,11 @@ const SLOTS: &str = concat!(
     FROM pg_replication_slots s WHERE slot_name::text = ANY ($1) AND slot_type = 'logical' ORDER BY 1"
 );
 
+/// Before version 12, the delay is in `recovery.conf` and cannot be queried.
 const DELAYED: &str = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN NULL \
     WHEN pg_is_wal_replay_paused() THEN 'has WAL replay paused; run SELECT pg_wal_replay_resume() on it to resume' \
-    WHEN current_setting('recovery_min_apply_delay') <> '0' \
-    THEN 'delays WAL replay by ' || current_setting('recovery_min_apply_delay') || ' because of recovery_min_apply_delay' END";
+    WHEN current_setting('recovery_min_apply_delay', true) <> '0' \
+    THEN 'delays WAL replay by ' || current_setting('recovery_min_apply_delay', true) || ' because of recovery_min_apply_delay' END";
 
 /// Sessions with one node, kept from one sample to the next.
 pub struct Sampler {
