@@ -31,8 +31,8 @@ pub async fn put(session: &Session, key: &str, value: &impl Serialize) -> Result
     session.fetch(sql, &[&key, &json]).await.map(drop).with_context(context)
 }
 
-/// The keys of the records that name the node from which large objects or unlogged tables were last copied. By itself, it
-/// is the key of their default.
+/// The keys of the records that name the node from which large objects or unlogged tables were last copied. Without a
+/// suffix, it is the key of their default.
 pub const SOURCE: &str = "source of";
 
 /// Makes these records match no node, because even the same one may have been rewound meanwhile.
