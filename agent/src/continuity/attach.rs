@@ -10,6 +10,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, Failover, Subscribe};
 
 use super::decide::{Gap, Positions, SlotAction, Subscriber, decide};
+use super::lost_rows::Stopped;
 use super::publisher::{Publisher, Slots};
 use super::{Attachment, permit, skips};
 use crate::context::Context;
@@ -18,6 +19,7 @@ use crate::fence;
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::subscriptions::{self, Subscription};
 use crate::pg::{ddl, labels, unlogged_sequences};
+use crate::saving::Saver;
 use crate::state::records;
 use crate::wait::Wait;
 
@@ -139,6 +141,10 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
     }
     for database in databases.iter().filter(|_| before.as_ref() != Some(&record)) {
         if failover.subscribes {
+            database.stop().await?;
+            if let Some(fork) = fork {
+                Box::pin(database.save_lost_rows(cx, timeline, fork)).await?;
+            }
             cx.report.log("pgleap", database.resume_position(is_same, fork).await?);
             if failover.compare {
                 database
@@ -246,8 +252,7 @@ impl<'a> Database<'a> {
             && self.publisher.needs_password_file().await)
     }
 
-    /// Stops the worker, and moves the slot and the origin to where it has to continue.
-    async fn resume_position(&self, is_same: bool, fork: Option<Lsn>) -> Result<String> {
+    async fn stop(&self) -> Result<()> {
         self.execute(&statements::set_subscription(self.name, false)).await?;
         let wait = Wait::of(STOP_TIMEOUT);
         while let Some(pid) = self.subscription().await?.worker {
@@ -257,6 +262,35 @@ impl<'a> Database<'a> {
                     .with_detail(format!("Its apply worker (process {pid}) does not exit.")));
             }
         }
+        Ok(())
+    }
+
+    async fn save_lost_rows(&self, cx: &Context, timeline: u32, fork: Lsn) -> Result<()> {
+        let (node, database, origin) = (self.node, &self.slot.database, self.subscription().await?.origin);
+        let stopped = Stopped {
+            node,
+            database,
+            session: &self.session,
+            subscription: self.name,
+            timeline,
+            origin,
+            fork,
+        };
+        if origin <= fork && stopped.tables_ahead().await?.is_empty() {
+            return Ok(());
+        }
+        self.record_gap(&Gap::Ahead.to_string()).await?;
+        for file in stopped.save(&Saver::new(&cx.config, &cx.operation)).await? {
+            cx.report.log(
+                "pgleap",
+                format!("saved the rows of lost commits in \"{}\" on host {}", file.display(), node.host),
+            );
+        }
+        Ok(())
+    }
+
+    /// Moves the slot and the origin to where the stopped worker has to continue.
+    async fn resume_position(&self, is_same: bool, fork: Option<Lsn>) -> Result<String> {
         self.publisher.release().await?;
         let subscriber = if is_same {
             Subscriber::Same

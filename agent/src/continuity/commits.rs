@@ -9,10 +9,11 @@ use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
 
 use super::Attachment;
+use super::waldump::{self, Wal};
 use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext, required};
-use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::{program, upstream};
+use crate::pg::sql::{Session, ident, literal};
+use crate::pg::upstream;
 
 /// The first transaction that ends after `from` and up to `to`, and has no commit record after `wal` on the subscriber.
 pub(super) async fn first_missing(
@@ -57,24 +58,7 @@ pub(super) async fn first_missing(
     if published.is_empty() {
         return Ok(None);
     }
-    // pg_waldump fails if the range has no complete record.
-    let write = "SELECT pg_logical_emit_message(true, 'pgleap', 'check')";
-    session.batch_execute(write).await.with_context(|| "could not flush the WAL")?;
-    let end = session.query_one("SELECT pg_current_wal_flush_lsn()::text AS lsn", &[]).await;
-    let end = sql::lsn(&end.with_context(|| "could not read the WAL position")?, "lsn")?;
-    let waldump = program(node, "pg_waldump").arg("--rmgr=Transaction").args([
-        format!("--path={}/pg_wal", node.data_dir),
-        format!("--timeline={}", of.timeline),
-        format!("--start={wal}"),
-        format!("--end={end}"),
-    ]);
-    let printed = waldump.run().await?.stdout;
-    let applied: HashSet<Lsn> = printed.lines().filter_map(origin_of_commit).collect();
+    let (range, mut applied) = (wal..waldump::flush(session).await?, HashSet::new());
+    Wal { node, timeline: of.timeline }.commits(range, |commit| applied.extend([commit.origin_lsn])).await?;
     Ok(published.into_iter().map(Lsn).find(|lsn| !applied.contains(lsn)))
-}
-
-/// Reads a line such as `… desc: COMMIT …; origin: node 1, lsn 0/1A2B3C8, at …`.
-fn origin_of_commit(line: &str) -> Option<Lsn> {
-    let origin = line.split_once("desc: COMMIT ")?.1.split_once("origin: node ")?.1;
-    origin.split_once("lsn ")?.1.split_once(',')?.0.parse().ok()
 }

@@ -14,15 +14,19 @@
 //! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
 //! | `skips.rs` | finds the intervals in which a slot or an origin may have been moved |
 //! | `commits.rs` | checks that every transaction of such an interval was applied |
+//! | `lost_rows.rs` | saves the rows of the transactions that the publisher has lost |
+//! | `waldump.rs` | reads the subscriber's WAL |
 
 mod attach;
 mod commits;
 mod decide;
+mod lost_rows;
 pub mod own_slots;
 pub(crate) mod permit;
 mod publisher;
 pub mod skips;
 mod trail;
+mod waldump;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

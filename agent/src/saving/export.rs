@@ -1,4 +1,4 @@
-//! Writes data to a private file. Neither `COPY` nor `pg_dump` runs a function of its owner.
+//! Writes data to a private file. Neither `COPY` nor `pg_dump` runs a function of its owner; queries run as the owner.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -10,10 +10,27 @@ use tempfile::TempPath;
 use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio_util::io::ReaderStream;
 
-use super::{Data, refusal};
+use super::{Data, Rows, refusal};
 use crate::error::{Result, StepError, WithContext};
 use crate::pg::pg_dump;
 use crate::pg::sql::{PRINTED_ALIKE, Session, literal};
+use crate::validate::reader::Reader;
+
+/// Limits the memory for wide rows.
+const BLOCKS_PER_QUERY: usize = 16;
+
+/// The columns that `COPY` would write, as identifiers and as literals.
+const COLUMNS: &str = "SELECT coalesce(string_agg(quote_ident(attname), ',' ORDER BY attnum), ''), \
+    coalesce(string_agg(quote_literal(attname) || '::text', ',' ORDER BY attnum), '') FROM pg_attribute a \
+    WHERE attrelid = format('%I.%I', $1::text, $2::text)::regclass AND attnum > 0 AND NOT attisdropped \
+      AND coalesce(to_jsonb(a) ->> 'attgenerated', '') = ''";
+
+/// The text of a row is a line of CSV, but for its parentheses and doubled backslashes.
+fn csv_line(values: &str) -> String {
+    format!(
+        "SELECT convert_to(replace(left(substr(ROW({values})::text, 2), -1), chr(92) || chr(92), chr(92)) || chr(10), getdatabaseencoding())"
+    )
+}
 
 /// It is removed when it is dropped, unless it has been renamed.
 pub(super) struct File {
@@ -48,6 +65,7 @@ impl File {
     ) -> Result<Option<Box<File>>> {
         let has_data = match data {
             Data::Table(name) => self.copy(session, name).await?,
+            Data::Rows(rows) => self.select(session, rows).await?,
             Data::LargeObjects(oids) => {
                 let query = format!(
                     "(SELECT * FROM pg_largeobject WHERE loid = ANY (ARRAY{oids:?}::oid[]) ORDER BY 1, 2)"
@@ -75,6 +93,36 @@ impl File {
             total += 1;
         }
         Ok(total > 1)
+    }
+
+    /// Returns whether there is a row.
+    async fn select(&mut self, session: &Session, rows: Rows<'_>) -> Result<bool> {
+        let context = || "could not read the data to save";
+        let settings = format!("{PRINTED_ALIKE}; SET enable_seqscan = off");
+        let columns = session.query_one(COLUMNS, &[&rows.schema, &rows.table]).await.with_context(context)?;
+        self.write(session.query_one(&csv_line(columns.get(1)), &[]).await.with_context(context)?.get(0))
+            .await?;
+        let (reader, header) = (
+            Reader::begin(session, rows.schema, rows.table, &settings).await.with_context(context)?,
+            self.hasher.count(),
+        );
+        // A tuple and its line pointer take at least 28 bytes.
+        let query = format!(
+            "{} FROM {} WHERE age(xmin) BETWEEN 0 AND age('{}'::xid) AND ctid = ANY (ARRAY(SELECT format('(%s,%s)', block, item)::tid \
+             FROM unnest($1) AS block, generate_series(1, current_setting('block_size')::int / 28) AS item))",
+            csv_line(columns.get(0)),
+            reader.relation,
+            rows.first_xid
+        );
+        for blocks in rows.blocks.chunks(BLOCKS_PER_QUERY) {
+            let blocks = Vec::from_iter(blocks.iter().map(u32::to_string));
+            let blocks = Vec::from_iter(blocks.iter().map(String::as_str));
+            for line in reader.query(&query, "line bytea", &blocks).await.with_context(context)? {
+                self.write(line.try_get(0).with_context(context)?).await?;
+            }
+        }
+        reader.end().await.with_context(context)?;
+        Ok(self.hasher.count() > header)
     }
 
     async fn dump(&mut self, node: &Node, database: &str) -> Result<()> {

@@ -34,10 +34,25 @@ static EXPORT: Mutex<()> = Mutex::const_new(());
 pub enum Data<'a> {
     /// The rows of the table with this quoted name.
     Table(&'a str),
+    /// The rows of lost commits in one table.
+    Rows(Rows<'a>),
     /// These large objects.
     LargeObjects(&'a [u32]),
     /// All of it. The operator knows it by this name.
     Database(&'a str),
+}
+
+/// The rows that recent transactions have written in a table.
+#[derive(Debug, Clone, Copy)]
+pub struct Rows<'a> {
+    /// Not quoted.
+    pub schema: &'a str,
+    /// Not quoted.
+    pub table: &'a str,
+    /// The blocks that contain them.
+    pub blocks: &'a [u32],
+    /// The oldest of the transactions.
+    pub first_xid: u32,
 }
 
 /// Saves the data of one operation on one host.
@@ -77,6 +92,7 @@ impl Saver {
         let file = export::File::create(partial.clone(), self.free_space().await?).await?;
         let (name, extension) = match data {
             Data::Table(table) => (format!("{database}.{}", table.replace('"', "")), "csv"),
+            Data::Rows(Rows { schema, table, .. }) => (format!("lost.{database}.{schema}.{table}"), "csv"),
             Data::LargeObjects(_) => (format!("{database}.large-objects"), "csv"),
             Data::Database(name) => (name.to_owned(), "dump"),
         };
@@ -97,6 +113,14 @@ impl Saver {
         let row = match data {
             Data::Table(name) => {
                 session.query_one("SELECT pg_table_size($1::text::regclass)", &[&name]).await
+            }
+            Data::Rows(rows) => {
+                session
+                    .query_one(
+                        &format!("SELECT {} * current_setting('block_size')::bigint", rows.blocks.len()),
+                        &[],
+                    )
+                    .await
             }
             Data::LargeObjects(oids) => {
                 let sql = "SELECT count(*) * 2048 FROM pg_largeobject WHERE loid = ANY ($1)";

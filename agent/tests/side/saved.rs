@@ -3,13 +3,17 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use pgleap_agent::error::Code;
+use pgleap_agent::continuity;
+use pgleap_agent::error::{Code, Result};
+use pgleap_agent::monitor::resync::replication;
 use pgleap_agent::pg::data_dir::entries;
 use pgleap_agent::pg::{labels, sql};
 use pgleap_agent::switchover::handover::Background;
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::{Failover, Subscribe};
 use pgleap_proto::traffic::Side;
 
-use crate::ddl::{check_same, run_locally};
+use crate::ddl::{arrived, check_same, run_locally};
 use crate::gaps::{catch_up, pair_with, record_gap, skip};
 use crate::pair::{OPERATION, Pair, TAG};
 use crate::resync::{resync, resync_automatically, with};
@@ -130,5 +134,63 @@ fn failover_before_the_first_copy_is_not_forgotten() {
         let background = Background::connect(&pair.place.config, &pair.cluster, Side::New, &pair.place.tls);
         background.await.unwrap().copy_large_objects(&pair.cluster.databases[0]).await.unwrap();
         assert_eq!(saved(&pair), ["loid,pageno,data\n2,0,\\x61\n"]);
+    });
+}
+
+/// Replicates the statements, and returns the position before them.
+fn lose(pair: &Pair, statements: &str) -> u64 {
+    let fork = pair.old.sql("app", "SELECT pg_current_wal_lsn() - '0/0'").trim().parse().unwrap();
+    pair.old.sql("app", statements);
+    arrived(pair, Side::Old, "the lost commits");
+    pair.new.sql("app", "SELECT pg_switch_wal()");
+    fork
+}
+
+/// Has the subscriber take its publisher for one that was promoted at this position.
+async fn fail_over(pair: &Pair, fork_lsn: u64) -> Result<()> {
+    let params = replication(&pair.cluster, pgleap_proto::side::Side::New);
+    let (host, port) = (pair.old.node.address.clone(), pair.old.node.port);
+    let request = Subscribe {
+        node: Some(pair.new.node.clone()),
+        publisher: Some(Conninfo { host, port, user: "follower".into(), ..Conninfo::default() }),
+        publication: TAG.into(),
+        subscription: params.subscription,
+        slots: params.slots,
+        ..Subscribe::default()
+    };
+    let failover = Failover { subscribes: true, fork_lsn, ..Failover::default() };
+    Box::pin(continuity::after_failover(&pair.place.context(), &request, &failover)).await
+}
+
+#[test]
+fn lost_rows_of_a_large_table_are_saved_before_replication_resumes() {
+    scenario("saved::lost_rows_of_a_large_table_are_saved_before_replication_resumes", async || {
+        let mut pair = pair_with(
+            r#"CREATE TABLE m (id int PRIMARY KEY, "a,b" text, g int GENERATED ALWAYS AS (id) STORED);
+               INSERT INTO m SELECT generate_series(1, 10000);"#,
+        )
+        .await;
+        Arc::make_mut(&mut pair.place.config).max_saved_size = Some(50_000);
+        let fork = lose(
+            &pair,
+            r#"UPDATE m SET "a,b" = '\ "☃"' WHERE id = 2; INSERT INTO m VALUES (0, ''), (-1, NULL)"#,
+        );
+        fail_over(&pair, fork).await.unwrap();
+        assert_eq!(saved(&pair), ["id,\"a,b\"\n2,\"\\ \"\"☃\"\"\"\n0,\"\"\n-1,\n"]);
+    });
+}
+
+#[test]
+fn replication_waits_for_consent_if_lost_rows_cannot_be_saved() {
+    scenario("saved::replication_waits_for_consent_if_lost_rows_cannot_be_saved", async || {
+        let mut pair = pair_with(TABLE).await;
+        Arc::make_mut(&mut pair.place.config).max_saved_size = Some(50_000);
+        // The WAL has no commit before this fork, so the whole database would have to be saved.
+        let error = fail_over(&pair, 1).await.unwrap_err();
+        assert!(error.is(Code::OnlyCopy), "{error:?}");
+        let is_enabled = "SELECT subenabled FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = 'app'";
+        assert_eq!(pair.new.sql("app", is_enabled), "f\n");
+        pair.new.sql("app", error.detail.split_once(": ").unwrap().1);
+        fail_over(&pair, 1).await.unwrap();
     });
 }

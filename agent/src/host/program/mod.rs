@@ -171,23 +171,47 @@ impl Program {
 
     /// Reads the start of the output of a program that changes nothing, and terminates it if it prints more.
     pub async fn first_bytes(&self, bytes: u64) -> Result<Vec<u8>> {
-        self.check()?;
         let context = || format!("could not run \"{}\"", self.path.display());
-        let mut command = tokio::process::Command::from(self.command());
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().with_context(context)?;
+        let mut child = self.spawn()?;
         let output = async {
             let stdout = read(child.stdout.as_mut(), bytes).await.with_context(context)?;
             if stdout.len() as u64 > bytes {
                 return Ok(stdout);
             }
-            let ended = child.wait_with_output().await.with_context(context)?;
-            let error = String::from_utf8_lossy(&ended.stderr);
-            let message = format!("{} failed: {}", self.path.display(), error.trim());
-            let failed = || StepError::new(Code::ProgramFailed, message);
-            ended.status.success().then_some(stdout).ok_or_else(failed)
+            self.succeeded(child).await.map(|()| stdout)
         };
         tokio::time::timeout(self.limit.unwrap_or(DEFAULT_TIMEOUT), output).await.with_context(context)?
+    }
+
+    /// Passes on each line of a program that changes nothing, however much it prints. The limit applies to each line.
+    pub async fn each_line(&self, mut each: impl FnMut(&str)) -> Result<()> {
+        let context = || format!("could not run \"{}\"", self.path.display());
+        let (mut child, limit) = (self.spawn()?, self.limit.unwrap_or(DEFAULT_TIMEOUT));
+        if let Some(output) = child.stdout.take() {
+            let mut lines = tokio::io::AsyncBufReadExt::split(tokio::io::BufReader::new(output), b'\n');
+            while let Some(line) = tokio::time::timeout(limit, lines.next_segment())
+                .await
+                .with_context(context)?
+                .with_context(context)?
+            {
+                each(&String::from_utf8_lossy(&line));
+            }
+        }
+        self.succeeded(child).await
+    }
+
+    fn spawn(&self) -> Result<tokio::process::Child> {
+        self.check()?;
+        let mut command = tokio::process::Command::from(self.command());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.spawn().with_context(|| format!("could not run \"{}\"", self.path.display()))
+    }
+
+    async fn succeeded(&self, child: tokio::process::Child) -> Result<()> {
+        let path = self.path.display();
+        let ended = child.wait_with_output().await.with_context(|| format!("could not run \"{path}\""))?;
+        let message = format!("{path} failed: {}", String::from_utf8_lossy(&ended.stderr).trim());
+        ended.status.success().then_some(()).ok_or_else(|| StepError::new(Code::ProgramFailed, message))
     }
 
     async fn perform(self) -> Result<(ExitStatus, Vec<u8>, Vec<u8>)> {

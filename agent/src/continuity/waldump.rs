@@ -1,0 +1,89 @@
+//! Reads a primary's own WAL with `pg_waldump`.
+
+use std::ops::Range;
+
+use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
+
+use crate::error::{Result, WithContext};
+use crate::host::program::Program;
+use crate::pg::program;
+use crate::pg::sql::{self, Session};
+
+/// Returns the end of the WAL. It writes first, because `pg_waldump` fails if a range has no complete record.
+pub(super) async fn flush(session: &Session) -> Result<Lsn> {
+    let write = "SELECT pg_logical_emit_message(true, 'pgleap', 'check')";
+    session.batch_execute(write).await.with_context(|| "could not flush the WAL")?;
+    let end = session.query_one("SELECT pg_current_wal_flush_lsn()::text AS lsn", &[]).await;
+    sql::lsn(&end.with_context(|| "could not read the WAL position")?, "lsn")
+}
+
+pub(super) struct Wal<'a> {
+    pub node: &'a Node,
+    pub timeline: u32,
+}
+
+impl Wal<'_> {
+    pub async fn records(&self, range: Range<Lsn>, mut each: impl FnMut(Record<'_>)) -> Result<()> {
+        self.program(range).each_line(|line| each(Record(line))).await
+    }
+
+    /// The commits of replicated transactions.
+    pub async fn commits(&self, range: Range<Lsn>, mut each: impl FnMut(Commit)) -> Result<()> {
+        let program = self.program(range).arg("--rmgr=Transaction");
+        program.each_line(|line| Record(line).commit().into_iter().for_each(&mut each)).await
+    }
+
+    fn program(&self, range: Range<Lsn>) -> Program {
+        program(self.node, "pg_waldump").args([
+            format!("--path={}/pg_wal", self.node.data_dir),
+            format!("--timeline={}", self.timeline),
+            format!("--start={}", range.start),
+            format!("--end={}", range.end),
+        ])
+    }
+}
+
+pub(super) struct Commit {
+    pub lsn: Lsn,
+    pub origin: u32,
+    /// The end of the transaction on the publisher.
+    pub origin_lsn: Lsn,
+}
+
+/// One line of the output.
+pub(super) struct Record<'a>(&'a str);
+
+impl Record<'_> {
+    pub fn xid(&self) -> Option<u32> {
+        field(self.0, "tx:").filter(|xid| *xid != 0)
+    }
+
+    /// Reads each `blkref #0: rel 1663/5/16384 blk 7`. Only references to other forks than the main one name theirs.
+    pub fn blocks(&self) -> impl Iterator<Item = ([u32; 3], u32)> {
+        self.0.split("blkref #").skip(1).filter_map(|reference| {
+            let mut file = reference
+                .split_once("rel ")?
+                .1
+                .split_once(" blk")?
+                .0
+                .split('/')
+                .map(|part| part.parse().ok());
+            Some(([file.next()??, file.next()??, file.next()??], field(reference, " blk")?))
+        })
+    }
+
+    /// Reads `… desc: COMMIT …; origin: node 1, lsn 0/1A2B3C8, at …`.
+    fn commit(&self) -> Option<Commit> {
+        let origin = self.0.split_once("desc: COMMIT ")?.1.split_once("origin:")?.1;
+        Some(Commit {
+            lsn: field(self.0, "lsn:")?,
+            origin: field(origin, "node")?,
+            origin_lsn: field(origin, "lsn")?,
+        })
+    }
+}
+
+fn field<T: std::str::FromStr>(text: &str, label: &str) -> Option<T> {
+    text.split_once(label)?.1.trim_start().split([',', ' ']).next()?.parse().ok()
+}
