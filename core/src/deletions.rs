@@ -6,9 +6,11 @@ use pgleap_proto::agent::OnlyCopy;
 use pgleap_proto::node::Node;
 use pgleap_proto::states::LossKind;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::output;
+use pgleap_proto::traffic::ObserveReply;
 use pgleap_proto::{Code, Diagnostic};
 
-use crate::plan::{PlannedStep, Side};
+use crate::plan::{OnHost, Phase, PlannedStep, Side};
 use crate::state::audit::shortened;
 use crate::state::events::Event;
 use crate::state::{Command, Operation, Status, StepState};
@@ -33,6 +35,8 @@ pub enum Extent {
     Nothing,
     /// Copies that have no data of their own, or whose loss has been accepted. The other cluster must still exist.
     Copies,
+    /// What a stopped finish has not removed yet. Each remaining step checks that the new cluster runs.
+    Remainder,
     /// One standby.
     Standby,
     /// The local writes, or the slots that are their only record.
@@ -77,8 +81,7 @@ pub fn extent(before: &Operation, after: &Operation) -> Extent {
         }
         Status::Cancelling if has_stopped_with(before, Code::SubscriberAhead) => Extent::Cluster,
         Status::Cancelling => Extent::Copies,
-        // Each remaining step checks that the new cluster runs.
-        Status::Finishing if !before.is_upgrading() => Extent::Nothing,
+        Status::Finishing if !before.is_upgrading() => Extent::Remainder,
         Status::Finishing if retired_nodes(after).is_empty() => Extent::LocalWrites,
         Status::Finishing => Extent::Cluster,
         _ => Extent::Nothing,
@@ -107,6 +110,42 @@ pub fn may_be_ahead(operation: &Operation) -> bool {
     };
     has_stopped_with(operation, Code::SubscriberAhead)
         || operation.is_upgrading() && operation.plan.steps.iter().any(is_unchecked)
+}
+
+/// The seeds that may have streamed from the old cluster, and that cluster's timeline when they began.
+pub fn seeds(operation: &Operation) -> Vec<(OnHost<Node>, u32)> {
+    let seed = |step: &PlannedStep| {
+        let Some(Kind::StartStandby(start)) = &step.action.kind else { return None };
+        let at = OnHost { host: step.host.clone(), agent: step.agent.clone(), what: start.node.clone()? };
+        let timeline = match operation.steps.get(&step.id)?.output.as_ref().and_then(|it| it.kind.as_ref()) {
+            Some(output::Kind::Standby(standby)) => standby.timeline,
+            _ => start.timeline,
+        };
+        (step.phase == Phase::Seed).then_some((at, timeline))
+    };
+    operation.touched().filter_map(|(id, _)| seed(operation.plan.step(id)?)).collect()
+}
+
+/// Whether a seed may have WAL of `timeline` that the old cluster's `primary` lacks.
+pub fn is_seed_ahead(
+    operation: &Operation,
+    timeline: u32,
+    primary: &ObserveReply,
+    seed: Option<&ObserveReply>,
+) -> bool {
+    let Some(fork) = primary.forks.iter().find(|fork| fork.parent >= timeline) else {
+        return primary.timeline > timeline.max(1);
+    };
+    let converted = operation.outputs().into_values().find_map(|output| match output.kind? {
+        output::Kind::Recovered(recovered) => Some(recovered.lsn),
+        _ => None,
+    });
+    match converted {
+        Some(lsn) => lsn > fork.lsn,
+        None => !seed.is_some_and(|seed| {
+            seed.in_recovery && (seed.timeline == primary.timeline || seed.lsn <= fork.lsn)
+        }),
+    }
 }
 
 /// Whether clients have ever been able to write to the present subscriber.

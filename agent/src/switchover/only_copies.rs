@@ -11,7 +11,7 @@ use super::view::View;
 use super::{advance_idle, unmonitored_writes};
 use crate::config::AgentConfig;
 use crate::continuity::own_slots::may_hide_writes;
-use crate::error::{Result, StepError, WithContext, required};
+use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{large_objects, unlogged};
@@ -40,11 +40,7 @@ pub async fn only_copies(config: &AgentConfig, query: &OnlyCopiesQuery) -> Resul
     let view = &View::of(config, query.cluster.clone(), query.side)?;
     let mut found = Vec::new();
     if query.local_writes {
-        found.extend(
-            local_writes(view, &query.pending)
-                .await
-                .unwrap_or_else(|error| uninspected(view, "the local writes", &error)),
-        );
+        found.extend(local_writes(view, &query.pending).await);
     }
     if !query.catalogs {
         return Ok(found);
@@ -73,15 +69,26 @@ fn uninspected(view: &View, what: &str, error: &StepError) -> Vec<OnlyCopy> {
     ]
 }
 
-async fn local_writes(view: &View, pending: &[SideDatabase]) -> Result<Vec<OnlyCopy>> {
-    // During a cancel, no database is monitored.
-    let mut tables = if view.cluster.databases.iter().all(|one| pending.contains(one)) {
-        Vec::new()
-    } else {
-        advance_idle(&view.cluster, view.node(), view.side).await?.local_rows
-    };
-    for database in pending {
-        tables.extend(unmonitored_writes(view, database).await?);
+async fn local_writes(view: &View, pending: &[SideDatabase]) -> Vec<OnlyCopy> {
+    let (mut tables, mut failure, mut unsearched) = (Vec::new(), None, Vec::from_iter(pending));
+    // During a cancel or a finish, no database is monitored.
+    let monitored = Vec::from_iter(view.cluster.databases.iter().filter(|one| !pending.contains(one)));
+    if !monitored.is_empty() {
+        match advance_idle(&view.cluster, view.node(), view.side).await {
+            Ok(idle) => tables = idle.local_rows,
+            // Slots that are not idle may have the rows of clients.
+            Err(error) if error.is(Code::ReverseSlotsInvalid) => failure = Some(error),
+            Err(error) => {
+                failure = Some(error);
+                unsearched.extend(monitored);
+            }
+        }
+    }
+    for database in unsearched {
+        match unmonitored_writes(view, database).await {
+            Ok(found) => tables.extend(found),
+            Err(error) => failure = failure.or(Some(error)),
+        }
     }
     let copies = tables.iter().map(|one| {
         let (rows, node) = (count(one.rows, "row", "rows"), &view.node().name);
@@ -89,7 +96,7 @@ async fn local_writes(view: &View, pending: &[SideDatabase]) -> Result<Vec<OnlyC
             format!("{rows} of table {} in database \"{}\", written on node {node}", one.table, one.database);
         LossKind::LocalWrites.of(&one.database, text)
     });
-    Ok(copies.collect())
+    copies.chain(failure.iter().flat_map(|error| uninspected(view, "the local writes", error))).collect()
 }
 
 async fn of_database(

@@ -6,13 +6,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use pgleap_common::tls::Peer;
 use pgleap_core::deletions::{self, Extent, has_accepted_writes, may_have_own_rows};
-use pgleap_core::plan::TrafficTopology;
+use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::audit::{CONSENT, Note};
 use pgleap_core::state::{Command, Operation, State, Status as Lifecycle};
 use pgleap_proto::agent::{InspectRequest, OnlyCopiesQuery, OnlyCopy};
 use pgleap_proto::fleet::list_deletions_request::Command as Requested;
 use pgleap_proto::fleet::{ListDeletionsReply, ListDeletionsRequest};
 use pgleap_proto::states::LossKind;
+use pgleap_proto::traffic::ObserveRequest;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 use tonic::Status;
@@ -20,6 +21,7 @@ use tonic::Status;
 use super::Api;
 use super::error::{agent_too_old, find, invalid, precondition, refused};
 use super::traffic::finish_command;
+use crate::driver::{observe, observe_with};
 
 /// Longest wait for an agent that does not respond, and for one that searches the slots.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -111,7 +113,9 @@ impl Api {
         let extent = deletions::extent(operation, after);
         let mut losses = match extent {
             Extent::Nothing => return Vec::new(),
-            Extent::Copies => self.writes_since_cancel(operation, topology).await,
+            Extent::Remainder => return self.writes_since_command(operation, topology).await,
+            Extent::Copies if operation.is_upgrading() => self.seeds_ahead(operation, topology).await,
+            Extent::Copies => self.writes_since_command(operation, topology).await,
             // The primary has everything that its standby has.
             Extent::Standby => {
                 let error = self.inspect_neighbors(subscriber, true, RESPONSE_TIMEOUT).await.err();
@@ -151,9 +155,37 @@ impl Api {
         found
     }
 
-    /// The local writes that a stopped cancel can still find, because it has not dropped their slots yet.
-    async fn writes_since_cancel(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
-        if operation.is_upgrading() || !matches!(operation.status, Lifecycle::Stopped(_)) {
+    /// The commits that only a seed may have since a failover of the old cluster.
+    async fn seeds_ahead(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
+        let seeds = deletions::seeds(operation);
+        let request = ObserveRequest {
+            operation: operation.id.clone(),
+            cluster: Some(topology.cluster.clone()),
+            side: Side::Old.message(),
+            ..ObserveRequest::default()
+        };
+        let observe = |at| observe_with(&self.agents, request.clone(), at, RESPONSE_TIMEOUT);
+        let old = topology.nodes.iter().filter(|(side, _)| *side == Side::Old && !seeds.is_empty());
+        let old = join_all(Vec::from_iter(old.map(|(_, at)| observe(at)))).await.into_iter().flatten();
+        // `other_primary` reports a missing one.
+        let Some(primary) = old.filter(|it| it.running && !it.in_recovery).max_by_key(|it| it.timeline)
+        else {
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for (at, timeline) in &seeds {
+            if primary.timeline != *timeline
+                && deletions::is_seed_ahead(operation, *timeline, &primary, observe(at).await.as_ref())
+            {
+                found.push(lost_commits(&at.what.name, Side::Old));
+            }
+        }
+        found
+    }
+
+    /// The local writes that a stopped cancel or finish can still find, because it has not dropped their slots yet.
+    async fn writes_since_command(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
+        if !matches!(operation.status, Lifecycle::Stopped(_)) {
             return Vec::new();
         }
         let query = OnlyCopiesQuery {
@@ -203,11 +235,7 @@ impl Api {
                 Err(loss) => found.push(loss),
             }
         }
-        if may_be_ahead {
-            let text =
-                format!("any transactions on node {subscriber} that the {writer} cluster lost in a failover");
-            found.push(LossKind::LostCommits.of("", text));
-        }
+        found.extend(may_be_ahead.then(|| lost_commits(subscriber, writer)));
         if !has_written {
             return found;
         }
@@ -238,9 +266,15 @@ impl Api {
         let (mut is_promoted, mut reason) = (None, "it is a standby".to_owned());
         for (at, found) in self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await {
             match found {
-                // An agent before 0.3 does not report the role.
-                Ok(found) if found.as_ref().is_none_or(|found| found.receiver_name.is_empty()) => {
-                    *is_promoted.get_or_insert(false) |= at.what.name != *planned && found.is_some();
+                Ok(Some(found)) if found.receiver_name.is_empty() => {
+                    *is_promoted.get_or_insert(false) |= at.what.name != *planned;
+                }
+                // An agent before 0.3 reports the role only this way.
+                Ok(None) => {
+                    let reply = observe(&self.agents, &operation.id, at, RESPONSE_TIMEOUT).await;
+                    if reply.is_some_and(|reply| reply.running && !reply.in_recovery) {
+                        *is_promoted.get_or_insert(false) |= at.what.name != *planned;
+                    }
                 }
                 Err(error) if at.what.name == *planned => reason = error,
                 _ => {}
@@ -317,6 +351,11 @@ pub(super) fn saved_tasks(state: &State, operation: &Operation) -> BTreeSet<Stri
     let notes = state.audit.entries().map(|entry| &entry.note);
     let own = notes.filter(|note| note.verb == SAVED && note.subject == operation.id);
     own.map(|note| format!("{}: recover what you need, and remove it", note.detail)).collect()
+}
+
+fn lost_commits(node: &str, writer: Side) -> OnlyCopy {
+    LossKind::LostCommits
+        .of("", format!("any transactions on node {node} that the {writer} cluster lost in a failover"))
 }
 
 fn uninspected(node: &str, error: &str) -> OnlyCopy {

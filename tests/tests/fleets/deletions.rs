@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::ListDeletionsReply;
 use pgleap_proto::states::DatabaseState;
+use pgleap_tests::harness::Server;
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, Side};
 
@@ -19,6 +20,13 @@ async fn refused(scenario: &Scenario, line: &str, expected: &str) -> Result<()> 
         ran.text()
     );
     Ok(())
+}
+
+async fn disconnect(standby: &Server, primary: &Server) -> Result<()> {
+    standby.catch_up(primary).await?;
+    standby.execute("postgres", "ALTER SYSTEM SET primary_conninfo = ''").await?;
+    standby.execute("postgres", "SELECT pg_reload_conf()").await?;
+    standby.until("postgres", "SELECT 1 WHERE NOT EXISTS (TABLE pg_stat_wal_receiver)").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,7 +66,7 @@ async fn only_copies_need_consent() -> Result<()> {
     ensure!(listed.only_copies.iter().any(|one| one.name == "closed"), "{:?}", listed.only_copies);
     println!("{}\n{}", run(s, "status ledger").await?, run(s, "cancel ledger --dry-run").await?);
     let reply: ListDeletionsReply = serde_json::from_str(&run(s, "cancel ledger --dry-run --json").await?)?;
-    let names = |server: &pgleap_tests::harness::Server| {
+    let names = |server: &Server| {
         reply.deletions.iter().any(|line| line.contains(&format!("\"{}\"", server.data_dir.display())))
     };
     ensure!(s.fleet.new.iter().all(names) && !s.fleet.old.nodes.iter().any(names), "{:?}", reply.deletions);
@@ -89,10 +97,7 @@ async fn what_a_failover_loses_is_saved() -> Result<()> {
     let s = &scenario;
     let (old, standby, new) =
         (s.leader(Side::Old), &s.fleet.old.nodes[1].clone(), &s.leader(Side::New).clone());
-    standby.catch_up(old).await?;
-    standby.execute("postgres", "ALTER SYSTEM SET primary_conninfo = ''").await?;
-    standby.execute("postgres", "SELECT pg_reload_conf()").await?;
-    standby.until("postgres", "SELECT 1 WHERE NOT EXISTS (TABLE pg_stat_wal_receiver)").await?;
+    disconnect(standby, old).await?;
     old.execute("shop", "INSERT INTO shop.empty VALUES (7); SELECT lo_from_bytea(7, 'a')").await?;
     old.execute("postgres", "CREATE DATABASE tenant").await?;
     old.execute("tenant", "CREATE TABLE t (v text PRIMARY KEY); INSERT INTO t VALUES ('acknowledged')")
@@ -124,6 +129,7 @@ async fn what_a_failover_loses_is_saved() -> Result<()> {
             .context(prefix.to_owned())
     };
     ensure!(std::fs::read_to_string(file("shop.shop.empty.")?)?.ends_with("\n7\n"));
+    ensure!(std::fs::read_to_string(file("lost.shop.shop.empty.")?)?.ends_with("\n7\n"));
     ensure!(std::fs::read_to_string(file("shop.large-objects.")?)?.contains("\n7,0,\\x61\n"));
     let programs = new.until("postgres", "SELECT setting FROM pg_config WHERE name = 'BINDIR'").await?;
     let script = std::process::Command::new(format!("{programs}/pg_restore"))
@@ -230,13 +236,39 @@ async fn new_cluster_is_kept_while_the_old_one_is_down() -> Result<()> {
     for line in ["retry ledger", "abandon ledger o1 --yes"] {
         refused(s, line, "loss:uninspected:o1").await?;
     }
-    s.leader(Side::New)
-        .execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (7)")
-        .await?;
+    let new = s.leader(Side::New);
+    new.execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (7)").await?;
+    // A database that cannot be searched hides nothing.
+    let drop =
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = 'postgres'";
+    new.value("postgres", drop).await?.context("no slot")?;
     old.start(&s.fleet.base).await?;
     refused(s, "retry ledger", "1 row of table shop.empty").await?;
     run(s, "retry ledger --accept loss:database:shop").await?;
     s.fleet.wait_for("the end", LIMIT, |status| status.state == "cancelled").await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn seed_with_lost_commits_needs_consent() -> Result<()> {
+    let mut options = switching::options(&[]);
+    options.fleet.old.nodes.push("o3".into());
+    let mut scenario = Scenario::begin(options).await?;
+    let (s, old) = (&scenario, scenario.leader(Side::Old));
+    let held = s.fleet.hold_phase("seed").await?;
+    s.start().await?;
+    s.fleet.held(&held.process, &held.name, LIMIT).await?;
+    let is_upstream =
+        s.fleet.old.nodes[1].value("postgres", "SELECT pid FROM pg_stat_replication").await?.is_some();
+    let standby = &s.fleet.old.nodes[1 + usize::from(is_upstream)];
+    disconnect(standby, old).await?;
+    old.execute("shop", "INSERT INTO shop.empty VALUES (7)").await?;
+    s.leader(Side::New).until("shop", "TABLE shop.empty").await?;
+    old.kill().await?;
+    standby.execute("postgres", "SELECT pg_promote()").await?;
+    refused(s, "cancel ledger", "loss:lost-commits").await?;
+    run(s, "cancel ledger --accept loss:lost-commits").await?;
     scenario.fleet.passed();
     Ok(())
 }
