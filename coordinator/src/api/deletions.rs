@@ -6,14 +6,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use pgleap_common::tls::Peer;
 use pgleap_core::deletions::{self, Extent, has_accepted_writes, may_have_own_rows};
-use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::audit::{CONSENT, Note};
 use pgleap_core::state::{Command, Operation, State, Status as Lifecycle};
 use pgleap_proto::agent::{InspectRequest, OnlyCopiesQuery, OnlyCopy};
 use pgleap_proto::fleet::list_deletions_request::Command as Requested;
 use pgleap_proto::fleet::{ListDeletionsReply, ListDeletionsRequest};
+use pgleap_proto::node::Node;
 use pgleap_proto::states::LossKind;
-use pgleap_proto::traffic::ObserveRequest;
+use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 use tonic::Status;
@@ -21,7 +22,7 @@ use tonic::Status;
 use super::Api;
 use super::error::{agent_too_old, find, invalid, precondition, refused};
 use super::traffic::finish_command;
-use crate::driver::{observe, observe_with};
+use crate::driver::{greet, observe_with};
 
 /// Longest wait for an agent that does not respond, and for one that searches the slots.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -155,22 +156,38 @@ impl Api {
         found
     }
 
+    /// The agent may have restarted, or have run no step yet.
+    async fn observe_node(
+        &self,
+        topology: &TrafficTopology,
+        side: Side,
+        at: &OnHost<Node>,
+    ) -> Option<ObserveReply> {
+        greet(&self.raft, &self.agents, "coordinator", at).await.ok()?;
+        let request = ObserveRequest {
+            operation: topology.cluster.operation.clone(),
+            cluster: Some(topology.cluster.clone()),
+            side: side.message(),
+            ..ObserveRequest::default()
+        };
+        observe_with(&self.agents, request, at, RESPONSE_TIMEOUT).await
+    }
+
     /// The commits that only a seed may have since a failover of the old cluster.
     async fn seeds_ahead(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<OnlyCopy> {
         let seeds = deletions::seeds(operation);
-        let request = ObserveRequest {
-            operation: operation.id.clone(),
-            cluster: Some(topology.cluster.clone()),
-            side: Side::Old.message(),
-            ..ObserveRequest::default()
-        };
-        let observe = |at| observe_with(&self.agents, request.clone(), at, RESPONSE_TIMEOUT);
+        let observe = |at| self.observe_node(topology, Side::Old, at);
         let old = topology.nodes.iter().filter(|(side, _)| *side == Side::Old && !seeds.is_empty());
         let old = join_all(Vec::from_iter(old.map(|(_, at)| observe(at)))).await.into_iter().flatten();
-        // `other_primary` reports a missing one.
         let Some(primary) = old.filter(|it| it.running && !it.in_recovery).max_by_key(|it| it.timeline)
         else {
-            return Vec::new();
+            // The caller reports a cluster without a primary.
+            let has_primary = !seeds.is_empty() && self.other_primary(operation, topology).await.is_ok();
+            return seeds
+                .iter()
+                .filter(|_| has_primary)
+                .map(|(at, _)| lost_commits(&at.what.name, Side::Old))
+                .collect();
         };
         let mut found = Vec::new();
         for (at, timeline) in &seeds {
@@ -271,7 +288,7 @@ impl Api {
                 }
                 // An agent before 0.3 reports the role only this way.
                 Ok(None) => {
-                    let reply = observe(&self.agents, &operation.id, at, RESPONSE_TIMEOUT).await;
+                    let reply = self.observe_node(topology, writer, at).await;
                     if reply.is_some_and(|reply| reply.running && !reply.in_recovery) {
                         *is_promoted.get_or_insert(false) |= at.what.name != *planned;
                     }
