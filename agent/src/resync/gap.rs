@@ -29,6 +29,8 @@ const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The most tables that a message names.
 const MAX_NAMED_TABLES: usize = 20;
 
+const OF_DROPPED_TABLES: &str = "SELECT FROM {schema}.tasks() WHERE NOT is_pending AND NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)";
+
 /// What one round of a repair has achieved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Repair {
@@ -63,6 +65,10 @@ impl Resync<'_> {
         let (node, schema) = (required(&self.params.node, "node")?, schema_of(&self.params.subscription));
         // Users' code may run in this session, so it is not used again.
         let Some(tasks) = Tasks::connect(node, database, schema).await? else { return Ok(Repair::Waiting) };
+        // Nothing else ends a failed task once the operator has dropped its table.
+        if !tasks.query(OF_DROPPED_TABLES, &[]).await?.is_empty() {
+            tasks.due().await?;
+        }
         // Operations that were started without this function only compare rows.
         let checks_ddl = tasks.has_function("gap_request").await?;
         let has_checked = checks_ddl && self.check_ddl(&tasks).await?;

@@ -51,8 +51,8 @@ impl File {
         Ok(Box::new(File { path, writer, hasher: blake3::Hasher::new(), max_bytes }))
     }
 
-    pub fn digest(&self) -> String {
-        self.hasher.finalize().to_hex().chars().take(16).collect()
+    pub fn digest(&self, name: &str) -> String {
+        self.hasher.clone().update(name.as_bytes()).finalize().to_hex().chars().take(16).collect()
     }
 
     /// `None`: there are no rows.

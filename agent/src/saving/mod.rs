@@ -23,6 +23,8 @@ use crate::pg::sql::{self, Session};
 /// Below `state_dir`. `pgleap local remove` and the Ansible role keep it.
 const DIRECTORY: &str = "saved";
 const DEFAULT_MAX_BYTES: u64 = 10 << 30;
+/// Leaves room for the digest and the extension.
+const MAX_NAME_BYTES: usize = 220;
 /// The most files that the status names.
 const MAX_NAMED: usize = 5;
 
@@ -99,8 +101,8 @@ impl Saver {
         let Some(file) = file.fill(node, &session, database, data).await? else {
             return Ok((Evidence::Saved, None));
         };
-        // A repetition replaces its own file, and different contents never share a name.
-        let path = self.directory.join(format!("{}.{}.{extension}", file_name(&name), file.digest()));
+        // A repetition replaces its own file, and different tables or contents never share a name.
+        let path = self.directory.join(format!("{}.{}.{extension}", file_name(&name), file.digest(&name)));
         durable::private_directory(&self.directory)
             .and_then(|()| durable::rename(&partial, &path))
             .map_err(|error| refusal(&format!("could not write file \"{}\": {error}", path.display())))?;
@@ -169,6 +171,9 @@ fn refusal(reason: &str) -> StepError {
 
 /// Users choose the names, and the operator types them into a shell.
 fn file_name(name: &str) -> String {
-    let is_plain = |at, c: char| c.is_ascii_alphanumeric() || at > 0 && "-.".contains(c);
-    name.char_indices().map(|(at, c)| if is_plain(at, c) { c } else { '_' }).collect()
+    let is_plain = |at, c: char| c.is_alphanumeric() || at > 0 && "-.".contains(c);
+    name.char_indices()
+        .take_while(|(at, _)| *at < MAX_NAME_BYTES)
+        .map(|(at, c)| if is_plain(at, c) { c } else { '_' })
+        .collect()
 }

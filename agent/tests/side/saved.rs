@@ -155,7 +155,7 @@ async fn fail_over(pair: &Pair, fork_lsn: u64) -> Result<()> {
         publisher: Some(Conninfo { host, port, user: "follower".into(), ..Conninfo::default() }),
         publication: TAG.into(),
         subscription: params.subscription,
-        slots: params.slots,
+        slots: params.slots.into_iter().filter(|slot| slot.database == "app").collect(),
         ..Subscribe::default()
     };
     let failover = Failover { subscribes: true, fork_lsn, ..Failover::default() };

@@ -99,6 +99,8 @@ async fn what_a_failover_loses_is_saved() -> Result<()> {
         (s.leader(Side::Old), &s.fleet.old.nodes[1].clone(), &s.leader(Side::New).clone());
     disconnect(standby, old).await?;
     old.execute("shop", "INSERT INTO shop.empty VALUES (7); SELECT lo_from_bytea(7, 'a')").await?;
+    old.execute("shop", "CREATE TABLE shop.注文 (id int PRIMARY KEY); INSERT INTO shop.注文 VALUES (8)")
+        .await?;
     old.execute("postgres", "CREATE DATABASE tenant").await?;
     old.execute("tenant", "CREATE TABLE t (v text PRIMARY KEY); INSERT INTO t VALUES ('acknowledged')")
         .await?;
@@ -131,6 +133,11 @@ async fn what_a_failover_loses_is_saved() -> Result<()> {
     ensure!(std::fs::read_to_string(file("shop.shop.empty.")?)?.ends_with("\n7\n"));
     ensure!(std::fs::read_to_string(file("lost.shop.shop.empty.")?)?.ends_with("\n7\n"));
     ensure!(std::fs::read_to_string(file("shop.large-objects.")?)?.contains("\n7,0,\\x61\n"));
+    ensure!(std::fs::read_to_string(file("lost.shop.shop.注文.")?)? == "id\n8\n");
+    let tag = scenario.tag(Side::New).await?;
+    new.until("shop", &format!("SELECT 1 FROM {tag}.tasks() HAVING NOT bool_or(is_pending)")).await?;
+    new.execute("shop", "SET transaction_read_only = off; DROP TABLE shop.注文").await?;
+    new.until("shop", &format!("SELECT 1 WHERE {tag}.gap() IS NULL")).await?;
     let programs = new.until("postgres", "SELECT setting FROM pg_config WHERE name = 'BINDIR'").await?;
     let script = std::process::Command::new(format!("{programs}/pg_restore"))
         .arg("-f-")
