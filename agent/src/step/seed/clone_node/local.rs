@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -61,7 +61,8 @@ pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Or
     let started = session.query_one(&start, &[]).await.with_context(context)?;
     let total = origin.bytes + origin.tablespaces.iter().map(|space| space.bytes).sum::<u64>();
     let meter = &Meter::new(Amount::default(), 0);
-    let mut copier = Copier { cx, meter: Some(meter), total, done: 0, shared: 0 };
+    let mode = from.metadata().with_context(context)?.permissions().mode();
+    let mut copier = Copier { cx, mode, meter: Some(meter), total, done: 0, shared: 0 };
     tokio::select! {
         biased;
         Err(error) = meter.run(&cx.config.state_dir, &cx.operation, &node.name, drop) => return Err(error),
@@ -97,6 +98,8 @@ struct Copier<'a> {
     cx: &'a Context,
     /// `None` for the WAL, which `pg_basebackup` does not limit either.
     meter: Option<&'a Meter>,
+    /// Of directories. With `initdb --allow-group-access`, the group can read everything.
+    mode: u32,
     total: u64,
     done: u64,
     shared: u64,
@@ -106,7 +109,6 @@ impl Copier<'_> {
     async fn data(&mut self, neighbor: &Node, to: &Path, origin: &Origin) -> io::Result<()> {
         let from = Path::new(&neighbor.data_dir);
         self.directory(from, to).await?;
-        fs::set_permissions(to, from.metadata()?.permissions())?;
         for link in entries(&from.join("pg_tblspc"))?.iter().filter(|path| path.is_symlink()) {
             let location = fs::read_link(link)?;
             let space = origin.tablespaces.iter().find(|space| {
@@ -142,8 +144,13 @@ impl Copier<'_> {
         File::open(to)?.sync_all()
     }
 
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        durable::private_directory(path)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(self.mode))
+    }
+
     async fn directory(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        durable::private_directory(to)?;
+        self.create_directory(to)?;
         for path in entries(from)? {
             let (name, target) = (name(&path), to.join(path.file_name().unwrap_or_default()));
             if OMITTED.iter().any(|start| name.starts_with(start)) {
@@ -155,7 +162,7 @@ impl Copier<'_> {
                 metadata => metadata?.file_type(),
             };
             if EMPTIED.contains(&name.as_str()) {
-                durable::private_directory(&target)?;
+                self.create_directory(&target)?;
             } else if kind.is_dir() {
                 Box::pin(self.directory(&path, &target)).await?;
             } else if kind.is_file() {
@@ -172,6 +179,7 @@ impl Copier<'_> {
         };
         // Opened here, so that nothing is created after the step has been cancelled.
         let target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to)?;
+        target.set_permissions(fs::Permissions::from_mode(self.mode & 0o640))?;
         let files = Arc::new((source, target));
         let is_shared =
             blocking(&files, |source, target| Ok(rustix::fs::ioctl_ficlone(target, source).is_ok())).await?;
