@@ -199,7 +199,7 @@ impl Daemon<'_> {
         Ok(())
     }
 
-    /// Whether the member leads, or streams from its leader.
+    /// Whether the member leads, or streams from its leader if it is meant to.
     pub async fn has_joined(&self) -> bool {
         self.rest().get::<Value>("/patroni").await.is_ok_and(|status| {
             let is_primary = status["role"] == "primary" || status["role"] == "master";
@@ -208,7 +208,10 @@ impl Daemon<'_> {
                 status["patroni"]["version"].as_str().is_some_and(|version| version.starts_with("3.0."));
             status["patroni"]["scope"] == self.scope()
                 && status["state"] == "running"
-                && (is_primary || is_silent || status["replication_state"] == "streaming")
+                && (is_primary
+                    || is_silent
+                    || status["replication_state"] == "streaming"
+                    || status["tags"]["nostream"] == true)
         })
     }
 

@@ -132,6 +132,7 @@ struct Rest {
     listen: Option<String>,
     connect_address: Option<String>,
     certfile: Option<String>,
+    cafile: Option<String>,
     #[serde(deserialize_with = "or_empty")]
     authentication: Login,
 }
@@ -238,7 +239,8 @@ impl Config {
             rest: rest.transpose().map_err(|error: AddressError| wrong(error.to_string()))?,
             rest_user: file.restapi.authentication.username.unwrap_or_default(),
             rest_password: file.restapi.authentication.password.unwrap_or_default(),
-            ctl: file.ctl,
+            // As patronictl does.
+            ctl: Ctl { cacert: file.ctl.cacert.or(file.restapi.cafile), ..file.ctl },
             listen: postgresql.listen.clone().unwrap_or_default(),
             connect_address: postgresql.connect_address.or(postgresql.listen).unwrap_or_default(),
             data_dir: postgresql.data_dir.unwrap_or_default(),

@@ -164,12 +164,20 @@ async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mu
     if let Some(member) = &node.patroni {
         let config = patroni::rest(target.config, member)?.get("/config").await;
         let config: Value = config.with_context(|| "could not read Patroni's dynamic configuration")?;
-        if !dynamic::keeps_logical_slot(&config, consumer) {
-            let message = format!("Patroni would drop replication slot \"{slot}\" on node {}", node.name);
+        let is_failover = consumer.failover && PgVersion(node.major).has(Feature::FailoverSlots);
+        if is_failover && !config["slots"][slot].is_null() {
+            let message =
+                format!("Patroni's copies of failover slot \"{slot}\" would stop slot synchronization");
             let hint = format!(
-                "Add it to \"slots\" or \"ignore_slots\" with \"patronictl edit-config {}\".",
+                "Move it from \"slots\" to \"ignore_slots\" with \"patronictl edit-config {}\".",
                 member.scope
             );
+            return Err(StepError::new(Code::HandoverFailed, message).with_hint(hint));
+        }
+        if !dynamic::keeps_logical_slot(&config, consumer) {
+            let message = format!("Patroni would drop replication slot \"{slot}\" on node {}", node.name);
+            let keys = if is_failover { "\"ignore_slots\"" } else { "\"slots\" or \"ignore_slots\"" };
+            let hint = format!("Add it to {keys} with \"patronictl edit-config {}\".", member.scope);
             return Err(StepError::new(Code::HandoverFailed, message).with_hint(hint));
         }
     }
