@@ -286,7 +286,7 @@ pub(super) fn could_not(verb: &str, path: &Path) -> impl FnOnce() -> String {
     move || format!("could not {verb} file \"{}\"", path.display())
 }
 
-fn is_fence(bytes: &[u8]) -> bool {
+pub(super) fn is_fence(bytes: &[u8]) -> bool {
     matches!(content(bytes), Content::Fenced { .. })
 }
 

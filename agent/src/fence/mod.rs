@@ -415,6 +415,16 @@ pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
     Ok(notes)
 }
 
+/// Replaces a fence in the copy that Patroni makes at each start. A new member would take it for its own rules.
+pub async fn repair_backup(node: &Node) -> Result<()> {
+    let backup = std::path::Path::new(&node.data_dir).join("pg_hba.conf.backup");
+    if !std::fs::read(&backup).is_ok_and(|text| file::is_fence(&text)) {
+        return Ok(());
+    }
+    let rules = hba_file(node).await?.original()?;
+    crate::host::durable::rewrite(&backup, rules.as_bytes()).with_context(file::could_not("write", &backup))
+}
+
 fn check_operation(file: &HbaFile, node: &Node, operation: &str) -> Result<()> {
     match file.content()? {
         Content::Fenced { operation: found, .. } if found != operation => Err(StepError::new(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pgleap_proto::step::KeepTraffic;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -12,11 +13,13 @@ use tokio_util::sync::CancellationToken;
 use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence::early_guard::{self, NewNode};
-use crate::fence::{GuardRecord, rewind};
+use crate::fence::{GuardRecord, repair_backup, rewind};
 use crate::state::records::{self, Record};
+use crate::upgrade::config_file;
 
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(250);
 const REWIND_INTERVAL: Duration = Duration::from_secs(2);
+const FILES_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Takes the names of an operation and a node.
 type Check = for<'a> fn(&'a AgentConfig, &'a str, &'a str) -> BoxFuture<'a, Result<()>>;
@@ -26,6 +29,21 @@ pub(super) fn spawn(config: &Arc<AgentConfig>, ended: &CancellationToken) {
     tokio::spawn(poll::<NewNode>(config.clone(), PROMOTION_INTERVAL, check, ended.clone()));
     let check: Check = |config, operation, node| Box::pin(rewind::check(config, operation, node));
     tokio::spawn(poll::<GuardRecord>(config.clone(), REWIND_INTERVAL, check, ended.clone()));
+    let check: Check = |config, operation, node| Box::pin(check_files(config, operation, node));
+    tokio::spawn(poll::<KeepTraffic>(config.clone(), FILES_INTERVAL, check, ended.clone()));
+}
+
+/// Keeps the files right that a new member or a reboot would use.
+async fn check_files(config: &AgentConfig, operation: &str, node: &str) -> Result<()> {
+    let Some(KeepTraffic { node: Some(node), leader, .. }) =
+        records::load(&config.state_dir, operation, node)?
+    else {
+        return Ok(());
+    };
+    if leader {
+        config_file::start_at_boot_if_open(operation, &node)?;
+    }
+    repair_backup(&node).await
 }
 
 /// Checks each node for as long as it has a record of this kind.

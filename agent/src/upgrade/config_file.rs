@@ -12,6 +12,7 @@ use super::new_dir::copy_included;
 use super::settings::{TAKEN_OVER, line};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::fence::{Content, HbaFile};
 
 /// First words of every file that this module writes. The name of the operation follows.
 const HEADER: &str = "# Written by pgleap, operation ";
@@ -115,6 +116,20 @@ pub fn start_at_boot(cx: &Context, node: &Node) -> Result<()> {
     match debian_start(node).filter(|start| node.patroni.is_none() && is_ours(start)) {
         Some(start) => put(&start, "auto\n"),
         None => Ok(()),
+    }
+}
+
+/// The same for a new primary as soon as it admits clients. A cancel still removes the file.
+pub fn start_at_boot_if_open(operation: &str, node: &Node) -> Result<()> {
+    let text = |mode| format!("{HEADER}{operation}\n{mode}\n");
+    let is_manual =
+        |start: &PathBuf| std::fs::read_to_string(start).is_ok_and(|found| found == text("manual"));
+    let Some(start) = debian_start(node).filter(|start| node.patroni.is_none() && is_manual(start)) else {
+        return Ok(());
+    };
+    match HbaFile::at(&directory(node).join("pg_hba.conf").to_string_lossy())?.content()? {
+        Content::Open => put(&start, &text("auto")),
+        Content::Fenced { .. } => Ok(()),
     }
 }
 

@@ -4,7 +4,6 @@
 //! The new server's own binary checks the result (`postgres -C`), without starting a server.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::path::Path;
 
 use pgleap_proto::node::Node;
@@ -49,7 +48,7 @@ pub async fn write(cx: &Context, seed: &Node, node: &Node, facts: &SeedFacts, st
         }
         copy_files(cx, (seed, node), facts, &translation, staging)?;
         let from = format!("node {} (PostgreSQL {})", seed.name, facts.version);
-        append(&staging.join("postgresql.conf"), &settings::render(&translation, &from))?;
+        append(&staging.join("postgresql.conf"), &translation, &from)?;
         let libraries = translation.settings.get("shared_preload_libraries").cloned().unwrap_or_default();
         preload::check(node, staging, &libraries).await?;
         if !node.config_file.is_empty() {
@@ -123,9 +122,18 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     std::fs::copy(from, to).with_context(context).map(|_| ())
 }
 
-fn append(path: &Path, text: &str) -> Result<()> {
-    let write = || std::fs::OpenOptions::new().append(true).open(path)?.write_all(text.as_bytes());
-    write().with_context(|| format!("could not write \"{}\"", path.display()))
+/// Comments out the lines of `initdb`. They would change what the old cluster leaves at its default, and `pg_conftool`
+/// edits the first line of a setting.
+fn append(path: &Path, translation: &settings::Translation, from: &str) -> Result<()> {
+    let context = || format!("could not write \"{}\"", path.display());
+    let mut text = String::new();
+    for line in std::fs::read_to_string(path).with_context(context)?.split_inclusive('\n') {
+        if line.starts_with(|c: char| c.is_ascii_alphabetic()) {
+            text.push('#');
+        }
+        text.push_str(line);
+    }
+    std::fs::write(path, text + &settings::render(translation, from)).with_context(context)
 }
 
 /// Makes the new binaries read the whole configuration, as a start would.

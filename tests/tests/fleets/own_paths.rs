@@ -162,6 +162,7 @@ async fn configuration_outside_data_directory_is_copied() -> Result<()> {
             let found = node.value("postgres", &format!("SHOW {name}")).await?;
             ensure!(found.as_deref() == Some(wanted.as_str()), "{name} of {}: {found:?}", node.name);
         }
+        ensure!(std::fs::read_to_string(file)?.matches("\nshared_buffers").count() == 1);
         let start = std::fs::read_to_string(directory.join("start.conf"))?;
         ensure!(start.lines().last() == Some("manual"), "it would start at boot: {start}");
     }
@@ -180,6 +181,16 @@ async fn configuration_outside_data_directory_is_copied() -> Result<()> {
 
     scenario.prepare_for_switchover().await?;
     scenario.switch().await?;
+    pgleap_tests::harness::eventually(
+        "the new primary to start at boot",
+        pgleap_tests::failovers::TIMEOUT,
+        || async {
+            Ok(std::fs::read_to_string(declared[0].with_file_name("start.conf"))?
+                .ends_with("\nauto\n")
+                .then_some(()))
+        },
+    )
+    .await?;
     scenario.finish().await?;
     for node in &scenario.fleet.new {
         let root = scenario.fleet.base.join(format!("{}/etc/postgresql", node.name));

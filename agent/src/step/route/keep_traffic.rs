@@ -160,6 +160,7 @@ impl Step for KeepTrafficStep {
         }
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
+        crate::fence::repair_backup(node).await?;
         self.drop_stale_slots(cx, node).await?;
         let own = own_slots::of(&self.0);
         wal_guard::retain(cx, node, |slot| {
