@@ -33,6 +33,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "#[serde(skip_serializing_if = \"String::is_empty\")]",
         )
         .field_attribute("Subscribe.resumes", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
+        .field_attribute("PgBouncer.member", "#[serde(skip_serializing_if = \"Option::is_none\")]")
+        .field_attribute(
+            "StagePooler.keeps_original",
+            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
+        )
+        .field_attribute("TakePort.poolers", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
+        .field_attribute("TakePort.rest_port", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
+        .boxed("PgBouncer.member")
         .compile_fds(descriptors)?;
     Ok(())
 }

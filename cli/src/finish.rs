@@ -19,7 +19,7 @@ pub struct Finish {
     /// Also stop the servers of the cluster that does not accept writes; data directories are kept
     #[arg(long)]
     decommission: bool,
-    /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected
+    /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected, unless the members have poolers
     #[arg(long)]
     take_port: bool,
     /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds
@@ -51,6 +51,11 @@ impl Finish {
             accept: self.accept,
         };
         if self.dry_run {
+            if self.take_port {
+                out.notice(
+                    "--take-port also stops the old servers, and restarts the new ones; see docs/hosts.md",
+                );
+            }
             return dry_run(connection, out, Command::Finish(request)).await;
         }
         let mut client = connection.open().await?;

@@ -44,6 +44,12 @@ pub struct Switchover {
     ///
     /// pooler-logins: the target would reject a pooler's login.
     ///
+    /// authentication: pg_hba.conf or pg_ident.conf differs between the primaries.
+    ///
+    /// settings: settings in the configuration files differ between the primaries.
+    ///
+    /// patroni-settings: Patroni's dynamic configuration differs between the clusters.
+    ///
     /// no-synchronous-standby: commits would not wait for a synchronous standby on the target.
     ///
     /// no-quorum: the target has fewer synchronous standbys than its commits wait for.

@@ -8,6 +8,7 @@
 pub mod apply_health;
 pub mod check;
 pub mod codes;
+pub mod configuration;
 pub mod definitions;
 pub mod deletions;
 pub mod fleet;

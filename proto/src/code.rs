@@ -310,6 +310,7 @@ codes! {
     ConsumersDown = 4019,
     DatabaseSuspended = 4020,
     HandoverDelayed = 4021,
+    ConfigurationsDiffer = 4022,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,

@@ -128,6 +128,13 @@ impl Scenario {
         Ok(())
     }
 
+    /// Starts a light load that connects to each database in this way.
+    pub async fn load_through(&mut self, way: impl Fn(&str) -> tokio_postgres::Config) -> Result<()> {
+        let targets = self.databases.iter().map(|name| Target::new(name, way(name)));
+        self.loads.push(Ledger::start(targets.collect(), ledger::Options::light(10.0)).await?);
+        Ok(())
+    }
+
     /// Returns how long the first load has been running. The times in its record count from the same start.
     pub fn elapsed(&self) -> Duration {
         self.loads.first().map(Ledger::elapsed).unwrap_or_default()

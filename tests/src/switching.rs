@@ -153,17 +153,26 @@ impl Scenario {
         Ok(Switched { to, began, ended })
     }
 
+    /// [`ACCEPT_WATCHED`], and the settings with which scenarios provoke a failover of one Patroni cluster.
+    pub fn accept(&self) -> &'static str {
+        if self.fleet.new_patroni.is_some() {
+            "materialized-views,direct-clients,patroni-settings"
+        } else {
+            ACCEPT_WATCHED
+        }
+    }
+
     /// Runs the command that moves writes away from a cluster, whatever its result.
     pub async fn try_switch(&self, from: Side) -> Result<Ran> {
         self.fleet
-            .begin(&[verb(from), &self.fleet.name, "--accept", ACCEPT_WATCHED])
+            .begin(&[verb(from), &self.fleet.name, "--accept", self.accept()])
             .end(SWITCHOVER_TIMEOUT)
             .await
     }
 
     /// Runs a switchover away from `from` with `--dry-run`.
     pub async fn dry_run(&self, from: Side) -> Result<Ran> {
-        let arguments = [verb(from), &self.fleet.name, "--dry-run", "--accept", ACCEPT_WATCHED];
+        let arguments = [verb(from), &self.fleet.name, "--dry-run", "--accept", self.accept()];
         self.fleet.begin(&arguments).end(SWITCHOVER_TIMEOUT).await
     }
 

@@ -2,7 +2,9 @@
 //! coordinator's checks evaluate the facts.
 
 mod admission;
+mod archiver;
 mod binaries;
+mod configuration;
 mod database;
 mod directory;
 mod host;
@@ -196,7 +198,13 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
                 }
             }
             match server::facts(node, &session, query).await {
-                Ok(server) => {
+                Ok(mut server) => {
+                    if query.for_switchover {
+                        server.configuration = Some(configuration::facts(config, node, &session).await);
+                        let failure = archiver::failure(&session, query.prove_archive).await;
+                        server.archive_failure =
+                            failure.unwrap_or_else(|error| Some(error.message.clone())).unwrap_or_default();
+                    }
                     (facts.copy, facts.server) = (copy_facts(node, &server, query).await, Some(server))
                 }
                 Err(error) => {

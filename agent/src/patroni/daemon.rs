@@ -237,7 +237,7 @@ impl<'n> Daemon<'n> {
     }
 
     /// Has Patroni restart the server. Returns `false` if Patroni is busy with another restart.
-    pub(super) async fn restart(&self) -> Result<bool> {
+    pub async fn restart(&self) -> Result<bool> {
         match self.rest.change(pgleap_common::patroni::POST, "/restart", &json!({})).await {
             // Patroni answers after the restart, which may take longer than the time limit of a request.
             Ok(_) | Err(RestError::Unreachable { .. }) => Ok(true),

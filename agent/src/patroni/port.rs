@@ -1,40 +1,80 @@
-//! Changes the port of a member's PostgreSQL in Patroni's configuration file.
+//! Changes the ports of a member in Patroni's configuration file.
 
 use std::time::Duration;
 
-use pgleap_common::patroni::{Config, POST};
+use pgleap_common::patroni::{Config, PATCH, POST};
 use serde_json::json;
 
+use super::Daemon;
 use super::validator::port;
-use super::{Daemon, cycles};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::durable;
+use crate::pg::sql;
+use crate::wait::Wait;
 
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Daemon<'_> {
-    /// Edits the file, and has Patroni restart the server.
-    pub async fn change_port(&self, cx: &Context, to: u32) -> Result<()> {
+    /// Has the server use this port from its next restart on.
+    pub async fn change_port(&self, to: u32) -> Result<()> {
+        self.edit("postgresql", (self.node.port, to), |file| {
+            [&file.listen, &file.connect_address].iter().all(|address| port(address) == Some(to))
+        })?;
+        let session = sql::connect_any(self.node).await?;
+        let written = format!("SELECT FROM pg_file_settings WHERE name = 'port' AND setting = '{to}'");
+        self.reload(|| async { session.execute(&written, &[]).await.is_ok_and(|rows| rows > 0) }).await
+    }
+
+    /// Stops the `old` member, and moves the REST API to its port, where it is `moved`.
+    pub async fn take_rest_port(&self, cx: &Context, old: &Daemon<'_>, moved: &Daemon<'_>) -> Result<()> {
+        super::check_scope(self.rest(), &self.patroni).await?;
+        // Without the right to reload, the port would stay closed.
+        self.wake().await?;
+        let [from, to] = [self, old].map(|daemon| daemon.rest().address().port);
+        self.edit("restapi", (from.into(), to.into()), |file| {
+            file.rest.as_ref().is_some_and(|rest| rest.port == to)
+        })?;
+        old.leave(cx).await?;
+        self.reload(|| async { moved.is_running().await.unwrap_or(false) }).await
+    }
+
+    fn edit(&self, section: &str, (from, to): (u32, u32), is_right: impl Fn(&Config) -> bool) -> Result<()> {
         let file = self.file()?;
         let context = || format!("could not change the port in \"{}\"", file.display());
         let before = std::fs::read_to_string(file).with_context(context)?;
-        let after = with_port(&before, self.node.port, to);
-        let parsed = Config::parse(&after, &file.to_string_lossy()).with_context(context)?;
+        let after = with_port(&before, from, to);
         let hint = format!(
-            "Set the port of postgresql.listen and postgresql.connect_address to {to} yourself, then retry."
+            "Set the port of {section}.listen and {section}.connect_address to {to} yourself, then retry."
         );
-        if [&parsed.listen, &parsed.connect_address].iter().any(|address| port(address) != Some(to)) {
+        if !is_right(&Config::parse(&after, &file.to_string_lossy()).with_context(context)?) {
             return Err(StepError::new(Code::PatroniFileMismatch, context()).with_hint(hint));
         }
-        if after != before {
-            durable::rewrite(file, after.as_bytes())
-                .with_context(context)
-                .map_err(|error| error.with_hint(hint))?;
+        if after == before {
+            return Ok(());
         }
+        durable::rewrite(file, after.as_bytes()).with_context(context).map_err(|error| error.with_hint(hint))
+    }
+
+    /// Starts a cycle of the HA loop, with a patch that changes nothing.
+    async fn wake(&self) -> Result<()> {
+        let sent = self.rest().change(PATCH, "/config", &json!({"pgleap_none": null})).await;
+        sent.map(drop).with_context(|| "could not send a request to Patroni")
+    }
+
+    async fn reload<F: Future<Output = bool>>(&self, is_applied: impl Fn() -> F) -> Result<()> {
+        let context = || format!("could not have Patroni of node {} reload its file", self.node.name);
         self.rest().change(POST, "/reload", &json!({})).await.with_context(context)?;
-        cycles(&cx.config, self.scope(), self.rest(), RELOAD_TIMEOUT).await?;
-        self.restart().await.map(drop)
+        // A reload waits for the next cycle, which may have moved the REST API already.
+        let _ = self.wake().await;
+        let wait = Wait::of(RELOAD_TIMEOUT);
+        while !is_applied().await {
+            if !wait.again().await {
+                return Err(StepError::new(Code::PatroniConfigurationNotApplied, context())
+                    .with_hint("Check its log, then retry."));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -11,6 +11,7 @@ use pgleap_proto::traffic::{Pooler, Side, pooler};
 
 use super::endpoint::{route, unreachable};
 use super::hook::HookDriver;
+use super::member::for_reads;
 use super::pgbouncer::PgBouncerDriver;
 use super::pgcat::PgCatDriver;
 use super::pgdog::PgDogDriver;
@@ -31,26 +32,37 @@ pub struct Ends {
     pub leader: Node,
     /// Whether `from` and `to` are endpoints of the fleet file.
     pub endpoints: [bool; 2],
+    /// After this time, a pause counts as acquired although transactions are still open.
+    pub drain: Option<Duration>,
 }
+
+/// Queries on a standby can end after the switchover, so writers do not wait for them.
+const READERS_DRAIN: Duration = Duration::from_millis(20);
 
 impl Ends {
     /// The servers of a switchover to the cluster `to`.
     pub fn toward(to: Side, pooler: &Pooler, old: &Node, new: &Node) -> Ends {
         let endpoints = pooler.endpoints();
-        let (at_old, at_new) = (reached(old, endpoints[0]), reached(new, endpoints[1]));
-        let [of_old, of_new] = endpoints.map(|endpoint| !endpoint.is_empty());
-        match to {
-            Side::Old => Ends { from: at_new, to: at_old, leader: new.clone(), endpoints: [of_new, of_old] },
-            Side::New | Side::Unspecified => {
-                Ends { from: at_old, to: at_new, leader: old.clone(), endpoints: [of_old, of_new] }
+        let (at_old, at_new, drain) = match pooler.member() {
+            Some((member, own)) if own.name != old.name => {
+                (own.clone(), for_reads(member, new, |_| true).clone(), Some(READERS_DRAIN))
             }
-        }
+            _ => (reached(old, endpoints[0]), reached(new, endpoints[1]), None),
+        };
+        let endpoints = endpoints.map(|endpoint| !endpoint.is_empty());
+        let forward = Ends { from: at_old, to: at_new, leader: old.clone(), endpoints, drain };
+        if to == Side::Old { Ends { leader: new.clone(), ..forward.back() } } else { forward }
+    }
+
+    /// Two nodes with their own addresses. For a member's pooler, a new node as `from` stands for all except `to`.
+    pub fn between(from: &Node, to: &Node) -> Ends {
+        Ends { from: from.clone(), to: to.clone(), leader: from.clone(), endpoints: [false; 2], drain: None }
     }
 
     /// The opposite direction.
     pub fn back(&self) -> Ends {
         let [from, to] = self.endpoints;
-        Ends { from: self.to.clone(), to: self.from.clone(), leader: self.to.clone(), endpoints: [to, from] }
+        Ends { endpoints: [to, from], drain: self.drain, ..Ends::between(&self.to, &self.from) }
     }
 
     /// Why the target, which need not be running yet, is unreachable from this host.
@@ -182,6 +194,11 @@ pub trait Driver: Send + std::fmt::Debug {
     /// Checks whether the pooler can be moved, and does beforehand everything that takes time. Clients notice
     /// nothing.
     async fn arm(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Armed>;
+
+    /// Whether its files have an entry that points to `ends.from`. Only a member's pooler has to know.
+    fn is_configured_for(&self, _ends: &Ends) -> Result<bool> {
+        Ok(false)
+    }
 
     /// Returns the entries that have to be paused now.
     async fn aliases(&mut self, ends: &Ends) -> Result<Vec<String>>;

@@ -20,7 +20,7 @@ pub const DEFAULT_PORT: u32 = 5432;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A primary, as entries of the configuration name it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Endpoint {
     /// Address or name as in the fleet file. pgleap compares it as written and never resolves it. On the
     /// primary's own host, the loopback addresses and the socket also match.
@@ -29,6 +29,8 @@ pub struct Endpoint {
     pub port: u32,
     /// Directory of the primary's unix socket, if the primary runs on the pooler's host.
     pub socket_dir: Option<String>,
+    /// Other nodes that match too.
+    pub others: Vec<Endpoint>,
 }
 
 impl Endpoint {
@@ -36,12 +38,22 @@ impl Endpoint {
     pub fn of(config: &AgentConfig, node: &Node) -> Endpoint {
         let here = node.host == config.host && Path::new(&node.socket_dir).is_absolute();
         let socket_dir = here.then(|| node.socket_dir.clone());
-        Endpoint { host: node.address.clone(), port: node.port, socket_dir }
+        Endpoint { host: node.address.clone(), port: node.port, socket_dir, others: Vec::new() }
     }
 
     /// Whether `host` and `port` reach this primary. Without a host, PgBouncer uses the directory of its own
     /// socket.
     pub fn is_at(&self, host: Option<&str>, port: u32, own_socket_dir: &str) -> bool {
+        self.each().any(|one| one.is_itself_at(host, port, own_socket_dir))
+    }
+
+    /// This node and the others.
+    pub fn each(&self) -> impl Iterator<Item = &Endpoint> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// As [`Endpoint::is_at`], without the others.
+    pub fn is_itself_at(&self, host: Option<&str>, port: u32, own_socket_dir: &str) -> bool {
         let host = host.filter(|host| !host.is_empty()).unwrap_or(own_socket_dir);
         let is_here = |own: &str| is_loopback(host) || same_directory(own, host);
         self.port == port && (self.host == host || self.socket_dir.as_deref().is_some_and(is_here))
@@ -129,7 +141,7 @@ mod tests {
 
     #[test]
     fn local_primary_is_also_matched_by_loopback_and_socket() {
-        let remote = Endpoint { host: "10.0.0.1".into(), port: 5432, socket_dir: None };
+        let remote = Endpoint { host: "10.0.0.1".into(), port: 5432, ..Endpoint::default() };
         let local = Endpoint { socket_dir: Some("/run/postgresql".into()), ..remote.clone() };
         let own = "/run/pgbouncer";
         for host in ["10.0.0.1", "localhost", "127.0.0.1", "::1", "/var/run/postgresql/", "/run/postgresql"] {

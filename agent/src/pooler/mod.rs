@@ -6,6 +6,7 @@
 //! | `pgbouncer/`, `pgcat/`, `pgdog/`, `hook/` | the kinds |
 //! | `console.rs`, `endpoint.rs`, `config_file.rs`, `one_file.rs`, `named_servers.rs` | what several kinds need |
 //! | `hold.rs` | ends a pause that no coordinator has ended in time |
+//! | `member.rs` | keeps the pooler of a member at a node with the same role |
 //! | `state.rs` | records that outlive the agent |
 //! | `waited.rs` | how long clients waited |
 //!
@@ -19,6 +20,7 @@ mod driver;
 mod endpoint;
 mod hold;
 mod hook;
+pub(crate) mod member;
 mod named_servers;
 mod one_file;
 mod pgbouncer;
@@ -107,6 +109,10 @@ struct Slot {
     waited: Option<Waited>,
     /// Until then the settings stay as they were changed for a pause.
     restore_at: Option<Instant>,
+    /// The process is known to have read the files since they last followed a change of roles.
+    is_loaded: bool,
+    /// Until then, a load balancer may take the pooler's member for the leader.
+    writers_until: Option<Instant>,
 }
 
 /// An armed pooler, with the fencing token that armed it.
@@ -135,6 +141,7 @@ impl Poolers {
             let kind = saved.definition.map(pooler::Kind::Pgbouncer);
             poolers.settle((saved.operation, saved.pooler.clone()), Pooler { name: saved.pooler, kind });
         }
+        tokio::spawn(member::follow(poolers.own.clone()));
         poolers
     }
 
@@ -197,8 +204,8 @@ impl Poolers {
             let sessions = SessionPools::of(request.refuse_session_pools, request.close_session_pools);
             let pooler = required(&request.pooler, "pooler")?;
             // Only a switchover checks this, because a step on this host could not restart the primary. A
-            // hook has its own route.
-            if !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) {
+            // hook has its own route, and a standby that is down must not prevent a rollback.
+            if ends.drain.is_none() && !matches!(pooler.kind, Some(pooler::Kind::Hook(_))) {
                 endpoint::probe(&ends.to).await.with_context(|| {
                     format!("cannot move pooler {} on host {}", key.1, poolers.config.host)
                 })?;
@@ -270,7 +277,7 @@ impl Poolers {
     pub(crate) async fn pause(&self, token: FencingToken, request: PauseRequest) -> Result<PauseReply> {
         let key = (token.operation.clone(), request.pooler.clone());
         self.detached(key, move |poolers, key, mut slot| async move {
-            let Slot { ready, lease, waited, restore_at } = &mut *slot;
+            let Slot { ready, lease, waited, restore_at, .. } = &mut *slot;
             let ready = poolers.armed(ready, &token, &key)?;
             let ends = ends(&ready.request, End::Target)?;
             let aliases = ready.driver.aliases(&ends).await?;

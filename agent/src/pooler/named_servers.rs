@@ -79,7 +79,7 @@ mod tests {
     }
 
     fn at(host: &str, port: u32) -> Endpoint {
-        Endpoint { host: host.into(), port, socket_dir: None }
+        Endpoint { host: host.into(), port, ..Endpoint::default() }
     }
 
     #[test]

@@ -57,6 +57,9 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::ConvertMember(params) => Box::new(retire::convert_member::ConvertMemberStep(params)),
         Kind::EnableChecksums(params) => Box::new(upgrade::enable_checksums::EnableChecksumsStep(params)),
         Kind::RemoveOld(params) => Box::new(retire::remove_old::RemoveOldStep(params)),
+        Kind::TakePort(params) if params.rest_port => {
+            Box::new(retire::take_rest_port::TakeRestPortStep(params))
+        }
         Kind::TakePort(params) => Box::new(retire::take_port::TakePortStep(params)),
         Kind::CheckConversion(params) => Box::new(copy::CheckConversionStep(params)),
         Kind::InitCopy(params) => Box::new(copy::InitCopyStep(params)),

@@ -339,7 +339,9 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
             format!("node {} must not accept writes, but is {}", node.name, state.describe()),
         )
         .with_detail("What clients wrote there would be lost or would conflict with replicated changes.")
-        .with_hint("Resume the operation to restore the fence, then check what the clients wrote."));
+        .with_hint(
+            "pgleap restores the fence. Check what the clients wrote, then follow \"pgleap status\".",
+        ));
     }
     // From this point on, only the application changes the schema here.
     let kept = definitions::keep_takeover(&call.config.state_dir, &view.cluster.operation, node);

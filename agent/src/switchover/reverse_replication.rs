@@ -36,7 +36,8 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
             view.node().name,
             state.describe()
         );
-        return Err(StepError::new(code, message).with_hint("Resume the operation to fence the node again."));
+        return Err(StepError::new(code, message)
+            .with_hint("Run \"pgleap status\", which says how the node is fenced again."));
     }
     let sealed = call.records.read(&call.token.operation)?.filter(|record| record.sealed);
     if let Some(record) = sealed.filter(|record| record.node == *view.node()) {

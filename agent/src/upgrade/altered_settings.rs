@@ -1,6 +1,6 @@
 //! Decides what a change by `ALTER SYSTEM` on the publisher means for the subscriber, and applies it.
 
-use super::settings_table::{FILES, LEFT_OUT, LEFT_OUT_PREFIXES, PER_CLUSTER, RENAMED, SET_BY_OPERATION};
+use super::settings_table::{RENAMED, SET_BY_OPERATION, is_per_cluster};
 use crate::error::{Result, WithContext};
 use crate::pg::setting_syntax;
 use crate::pg::sql::Session;
@@ -101,13 +101,12 @@ pub(crate) fn translated(name: &str, major: u32) -> String {
 
 fn decide(change: &Change, own: &LocalSetting, major: u32) -> Decision {
     let name = translated(&change.name, major);
-    let among = |list: &[&str]| list.contains(&name.as_str());
-    if among(SET_BY_OPERATION) || own.altered == change.now && own.context.is_some() && change.now.is_some() {
+    if SET_BY_OPERATION.contains(&name.as_str())
+        || own.altered == change.now && own.context.is_some() && change.now.is_some()
+    {
         return Decision::Nothing;
     }
-    let left_out = LEFT_OUT.iter().any(|(left_out, _)| *left_out == name)
-        || LEFT_OUT_PREFIXES.iter().any(|(prefix, _)| name.starts_with(prefix));
-    if left_out || among(FILES) || among(PER_CLUSTER) {
+    if is_per_cluster(&name) {
         return Decision::Notice("each cluster has its own value".to_owned());
     }
     if own.context.is_none() && !name.contains('.') {

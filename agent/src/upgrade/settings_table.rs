@@ -1,4 +1,4 @@
-//! The table of settings that cannot simply be copied, with the reasons. Contains only data.
+//! The table of settings that cannot simply be copied, with the reasons.
 
 /// A setting that a newer major has renamed or removed.
 #[derive(Debug, Clone, Copy)]
@@ -114,3 +114,23 @@ pub const SET_BY_OPERATION: &[&str] = &[
     "unix_socket_directories",
     "wal_level",
 ];
+
+/// Settings that replication or Patroni may need to be higher on the new cluster.
+pub const RAISED: &[&str] = &[
+    "hot_standby_feedback",
+    "max_active_replication_origins",
+    "max_logical_replication_workers",
+    "max_replication_slots",
+    "max_wal_senders",
+    "max_worker_processes",
+    "wal_keep_segments",
+    "wal_keep_size",
+    "wal_log_hints",
+];
+
+/// Whether each cluster has its own value.
+pub fn is_per_cluster(name: &str) -> bool {
+    LEFT_OUT.iter().any(|(left_out, _)| *left_out == name)
+        || LEFT_OUT_PREFIXES.iter().any(|(prefix, _)| name.starts_with(prefix))
+        || [FILES, PER_CLUSTER, SET_BY_OPERATION].iter().any(|names| names.contains(&name))
+}

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::comparisons::DIFFERING_ROWS;
 use super::inspection::Inspection;
-use super::{Api, consents, follower_status, unreplicated};
+use super::{Api, configuration, consents, follower_status, unreplicated};
 use crate::driver::wait_until_applied;
 
 /// The number of objects that a blocker names.
@@ -102,7 +102,7 @@ impl Api {
         accepted: &[String],
     ) -> Result<Results, Diagnostic> {
         let inspection =
-            async { Box::pin(self.inspect_primaries(operation, topology, accepted)).await.blockers };
+            async { Box::pin(self.inspect_primaries(operation, topology, Some(accepted))).await.blockers };
         let replication = async {
             let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
             let limits = (&operation.plan.traffic, accepted);
@@ -213,7 +213,12 @@ fn hint(verb: &str, cluster: &str, blockers: &[Blocker], accepted: &[String]) ->
 /// The values of `--accept`.
 pub fn acceptable() -> Vec<&'static str> {
     let others = [READS, CONFLICTS, LAG, DDL, DIFFERING_ROWS];
-    unreplicated::NAMES.into_iter().chain(others).chain(consents::NAMES).collect()
+    unreplicated::NAMES
+        .into_iter()
+        .chain(others)
+        .chain(consents::NAMES)
+        .chain(configuration::PARTS.map(|part| part.accept))
+        .collect()
 }
 
 /// Rejects unknown values of `--accept`. The schema comparison checks those of single differences.

@@ -18,7 +18,7 @@ use pgleap_core::plan::{Side, TrafficTopology, by_host};
 /// Clients connect to the primary without one of the declared poolers.
 pub(super) const DIRECT_CLIENTS: &str = "direct-clients";
 /// The source archives its WAL, and the target does not.
-const NO_ARCHIVE: &str = "no-archive";
+pub(super) const NO_ARCHIVE: &str = "no-archive";
 /// A pooler logs in to the source, and the target would reject it.
 pub(super) const POOLER_LOGINS: &str = "pooler-logins";
 /// The values of `--accept` for this module's blockers.
@@ -114,7 +114,7 @@ pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Bloc
                 "Commits currently wait for one (synchronous_standby_names = {names}). After the switchover, a \
                  failover could lose committed transactions."
             ))
-            .with_hint("Set synchronous_standby_names on the other cluster.");
+            .with_hint("Set synchronous_standby_names on the other cluster, or synchronous_mode under Patroni.");
         blocker(error, Some(NO_SYNCHRONOUS_STANDBY), Vec::new())
     });
     let archive = lacks_archive(source, target).then(|| {
@@ -123,7 +123,9 @@ pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Bloc
             .with_hint(
                 "Set up a separate archive for it (another prefix or stanza), and take a base backup.",
             );
-        blocker(error, Some(NO_ARCHIVE), Vec::new())
+        let failure = (!target.archive_failure.is_empty())
+            .then(|| format!("{}; see its server log", target.archive_failure));
+        blocker(error, Some(NO_ARCHIVE), Vec::from_iter(failure))
     });
     standby.into_iter().chain(archive).chain(missing_quorum(target)).collect()
 }
@@ -172,7 +174,7 @@ fn lacks_archive(has: &ServerFacts, lacks: &ServerFacts) -> bool {
         matches!(setting(server, "archive_mode"), "on" | "always")
             && how.iter().any(|how| !how.is_empty() && *how != "(disabled)")
     };
-    archives(has) && !archives(lacks)
+    archives(has) && !(archives(lacks) && lacks.archive_failure.is_empty())
 }
 
 fn setting<'s>(server: &'s ServerFacts, name: &str) -> &'s str {

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use pgleap_core::neighbors::{self, Dependent, Report};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status};
-use pgleap_proto::agent::{InspectReply, InspectRequest};
+use pgleap_proto::agent::{InspectReply, InspectRequest, NodeQuery};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
@@ -48,7 +48,13 @@ impl Api {
         &self,
         operation: &Operation,
         accepted: &[String],
+        take_port: bool,
     ) -> Result<(), Diagnostic> {
+        let has_members =
+            operation.traffic.writer == Side::New && operation.plan.member_poolers().next().is_some();
+        if has_members && take_port {
+            Box::pin(self.check_replaceable(operation)).await?;
+        }
         let Some(topology) =
             operation.plan.traffic_topology().filter(|_| accepted.iter().all(|value| value != DEPENDENTS))
         else {
@@ -65,6 +71,9 @@ impl Api {
             neighbors::standbys(&nodes),
             neighbors::foreign_servers(&known.foreign_servers, &nodes, &kept.what),
         ]);
+        found.extend((has_members && !take_port).then(|| {
+            "the members' poolers, which would no longer follow a failover; on shared hosts, add --take-port".to_owned()
+        }));
         // In any other state, a primary is known to be lost.
         let primary = all.iter().filter(|(at, _)| at.what.name == topology.leader(retired).what.name);
         for (at, result) in primary.chain(&[(kept, moved)]).filter(|_| operation.status == Status::Ready) {
@@ -78,6 +87,25 @@ impl Api {
         Err(Diagnostic::new(Code::DependentsRemain, message)
             .with_detail(format!("Found:\n  {}\n{UNCHANGED}", found.join("\n  ")))
             .with_hint(format!("Move what depends on it, and start what is down. To accept the consequences, add --accept {DEPENDENTS}.")))
+    }
+
+    /// Refuses unless the agents can stop the old cluster's Patroni, and change the files of both.
+    async fn check_replaceable(&self, operation: &Operation) -> Result<(), Diagnostic> {
+        for (_, at) in operation.plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default() {
+            let query =
+                NodeQuery { node: Some(at.what.clone()), without_contents: true, ..NodeQuery::default() };
+            let request = InspectRequest { nodes: vec![query], ..InspectRequest::default() };
+            // The step of a member that is down makes the same check before it changes anything.
+            let reply = self.inspect_host(&at, request, false, FINISH_TIMEOUT).await.unwrap_or_default();
+            let refused = reply.nodes.into_iter().find_map(|node| node.patroni?.removal_refused);
+            if let Some(reason) = refused.filter(|reason| !reason.is_empty()) {
+                let message = format!("cannot take over the ports on host {}: {reason}", at.host);
+                return Err(Diagnostic::new(Code::PatroniCommandMissing, message)
+                    .with_detail(UNCHANGED)
+                    .with_hint("Let each agent control both Patroni services; see docs/clients.md."));
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn inspect_cluster<'t>(

@@ -13,8 +13,10 @@ use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
-use super::consents::{DIRECT_CLIENTS, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
-use super::{Api, unreplicated};
+use super::consents::{
+    DIRECT_CLIENTS, NO_ARCHIVE, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards,
+};
+use super::{Api, configuration, unreplicated};
 use crate::explain::{explain_status, no_response};
 
 /// Longest wait for the facts of one node.
@@ -92,7 +94,7 @@ impl Api {
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
             let (inspection, left_behind, saved) = tokio::join!(
-                api.inspect_primaries(&operation, &topology, &[]),
+                api.inspect_primaries(&operation, &topology, None),
                 Box::pin(api.left_behind(&operation)),
                 Box::pin(api.saved(&operation, false))
             );
@@ -105,18 +107,22 @@ impl Api {
         result
     }
 
-    /// Skips the calls to poolers whose result `accepted` overrides.
+    /// Skips the calls to poolers whose result `accepted` overrides. `None`: for the status, which tests no archive.
     pub(super) async fn inspect_primaries(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-        accepted: &[String],
+        accepted: Option<&[String]>,
     ) -> Inspection {
         let to = operation.traffic.writer.other();
-        let is_open = |name: &str| !accepted.iter().any(|value| value == name);
+        let is_open = |name: &str| !accepted.unwrap_or_default().iter().any(|value| value == name);
         let inspect = async {
-            let (source, target) =
-                tokio::join!(self.primary_facts(topology, to.other()), self.primary_facts(topology, to));
+            let query =
+                |prove_archive| NodeQuery { for_switchover: true, prove_archive, ..NodeQuery::default() };
+            let (source, target) = tokio::join!(
+                self.query_primary(topology, to.other(), query(false)),
+                self.query_primary(topology, to, query(accepted.is_some() && is_open(NO_ARCHIVE)))
+            );
             // If the target cannot be inspected, the switchover fails when it prepares the target, and
             // reports the reason.
             let (source, target) = (source?, target.ok());
@@ -138,6 +144,10 @@ impl Api {
             let mut blockers =
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.extend(consents);
+            blockers.extend(target.iter().flat_map(|target| match to {
+                Side::New => configuration::blockers(&source, target),
+                Side::Old => configuration::blockers(target, &source),
+            }));
             Ok(Inspection {
                 blockers: Ok(blockers),
                 reminders,
@@ -160,8 +170,17 @@ impl Api {
         topology: &TrafficTopology,
         side: Side,
     ) -> Result<ServerFacts, Diagnostic> {
+        self.query_primary(topology, side, NodeQuery::default()).await
+    }
+
+    async fn query_primary(
+        &self,
+        topology: &TrafficTopology,
+        side: Side,
+        query: NodeQuery,
+    ) -> Result<ServerFacts, Diagnostic> {
         let at = topology.leader(side);
-        let query = NodeQuery { node: Some(at.what.clone()), ..NodeQuery::default() };
+        let query = NodeQuery { node: Some(at.what.clone()), ..query };
         let call = async {
             let mut client = self.agents.client(&at.host, &at.agent).await.map_err(|e| e.to_string())?;
             let request = InspectRequest { nodes: vec![query], ..InspectRequest::default() };

@@ -5,6 +5,7 @@ mod audit;
 mod blockers;
 mod check;
 mod comparisons;
+mod configuration;
 mod consents;
 mod control;
 mod databases;

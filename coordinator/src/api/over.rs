@@ -26,7 +26,7 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
         (Status::Finished, Side::New) => {
             let text = format!(
                 "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is permanently fenced",
-                nodes(Side::New)
+                topology.as_ref().map(|topology| new_names(operation, topology)).unwrap_or_default()
             );
             let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
             let text = if has_port {
@@ -50,7 +50,7 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
 /// The manual tasks if the new cluster stays.
 fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Vec<String> {
     let Some(topology) = topology else { return Vec::new() };
-    let new = names(topology, Side::New);
+    let new = new_names(operation, topology);
     let mut left = vec![
         "backups and WAL archive: set them up for the new cluster (never use the archive of the old one)"
             .to_owned(),
@@ -68,7 +68,19 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     } else {
         format!("start at boot and failover: set up both for {new}")
     });
-    left.extend(poolers(topology));
+    if let Some(patroni) = leader.patroni.as_ref().filter(|_| operation.replaces_members()) {
+        left.push(format!(
+            "configuration management: use the new Patroni's unit and file, with version {major}, scope {}, data_dir {} and \
+             bin_dir {}; the old files are renamed to *.pgleap-disabled",
+            patroni.scope, leader.data_dir, leader.bin_dir
+        ));
+        left.push(format!(
+            "backup tool: change the new cluster's port to {}",
+            operation.plan.final_primary_port()
+        ));
+    } else {
+        left.extend(poolers(topology));
+    }
     if !topology.balancers.is_empty() {
         left.push(
             "HAProxy: write the current weights into its configuration, and replace pgleap's health checks"
@@ -81,7 +93,14 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
 
 /// What to do so that the poolers follow the new cluster's failovers.
 fn poolers(topology: &TrafficTopology) -> Vec<String> {
-    let mut endpoints: BTreeSet<&str> = topology.poolers.iter().map(|at| at.what.endpoints()[1]).collect();
+    let (members, others): (Vec<_>, Vec<_>) =
+        topology.poolers.iter().partition(|at| at.what.member().is_some());
+    let members = (!members.is_empty()).then(|| {
+        "poolers of the members: they follow no failover; give each new member a pooler, and have the load balancer \
+         check the new Patroni before you stop the old one"
+            .to_owned()
+    });
+    let mut endpoints: BTreeSet<&str> = others.iter().map(|at| at.what.endpoints()[1]).collect();
     let direct = endpoints.remove("").then(|| {
         let which = if endpoints.is_empty() { "they" } else { "those without new_endpoint" };
         let leader = &topology.new.what.name;
@@ -92,7 +111,7 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
     let by_endpoint = (!endpoints.is_empty()).then(|| {
         format!("endpoints of poolers: keep {} pointing to the primary", list(&Vec::from_iter(endpoints)))
     });
-    direct.into_iter().chain(by_endpoint).collect()
+    direct.into_iter().chain(by_endpoint).chain(members).collect()
 }
 
 /// What to do about the servers of the retired cluster.
@@ -117,6 +136,25 @@ fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
 fn names(topology: &TrafficTopology, side: Side) -> String {
     let nodes = topology.nodes.iter().filter(|(of, _)| *of == side).map(|(_, at)| at.what.name.as_str());
     list(&nodes.collect::<Vec<_>>())
+}
+
+/// The topology lacks the members that `finish` has converted.
+fn new_names(operation: &Operation, topology: &TrafficTopology) -> String {
+    let mut names = Vec::from_iter(
+        topology.nodes.iter().filter(|(side, _)| *side == Side::New).map(|(_, at)| at.what.name.as_str()),
+    );
+    for (_, node) in operation
+        .plan
+        .steps
+        .iter()
+        .filter(|step| operation.is_done(step))
+        .filter_map(|step| step.conversion())
+    {
+        if !names.contains(&node.name.as_str()) {
+            names.push(&node.name);
+        }
+    }
+    list(&names)
 }
 
 /// `a, b and c`

@@ -409,7 +409,15 @@ pub(super) fn next(operation: &Operation) -> String {
             format!("pgleap switchover {cluster}   (or undo everything: pgleap cancel {id})")
         }
         Lifecycle::Ready => {
-            format!("pgleap finish {cluster}   (or roll back to the old cluster: pgleap reverse {cluster})")
+            let plan = &operation.plan;
+            let option = if plan.member_poolers().next().is_some() && plan.is_on_same_hosts() {
+                " --take-port"
+            } else {
+                ""
+            };
+            format!(
+                "pgleap finish {cluster}{option}   (or roll back to the old cluster: pgleap reverse {cluster})"
+            )
         }
         Lifecycle::Finished => String::new(),
         Lifecycle::Cancelled => format!("pgleap start {cluster}"),

@@ -48,7 +48,7 @@ impl Agents {
         let poolers = poolers.map(|pooler| OnHost {
             host: pooler.host.clone(),
             agent: pooler.agent.clone(),
-            what: pooler.message(),
+            what: pooler.message(cluster),
         });
         let first = Move {
             operation: "",

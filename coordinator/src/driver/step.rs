@@ -270,7 +270,12 @@ impl StepTask {
         })?;
         match bind(&operation.plan, &self.step, &operation.outputs()) {
             Ok(action) if operation.status == OperationStatus::Finishing => {
-                Ok(for_finish(action, operation.traffic.writer))
+                let action = for_finish(action, operation.traffic.writer);
+                Ok(operation
+                    .plan
+                    .replacing(&self.step, &action)
+                    .filter(|_| operation.replaces_members())
+                    .unwrap_or(action))
             }
             Ok(action) => Ok(action),
             // To undo the step, the fields of the plan suffice: the outputs that are missing here may never

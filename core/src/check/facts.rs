@@ -34,7 +34,7 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
     }
     for pooler in &cluster.poolers {
         let request = requests.entry(pooler.host.clone()).or_default();
-        request.poolers.push(pooler.message());
+        request.poolers.push(pooler.message(cluster));
         request.pooler_sources = cluster.old.nodes.iter().map(|node| cluster.old_node(node)).collect();
         request.pooler_target = cluster.new_leader().map(|node| cluster.served_node(node));
         request.refuse_session_pools = cluster.traffic.refuse_session_pools;

@@ -169,10 +169,13 @@ impl Logins {
             why: format!(
                 "user \"{user}\" would connect {from} to database \"{database}\", but the target primary {what}"
             ),
-            hint: format!(
-                "Add a line like `{line} md5` to {}, before other matching lines.{instead}",
-                self.target.rules
-            ),
+            hint: match instead {
+                "" => format!(
+                    "Add a line like `{line} md5` to {}, before other matching lines, and to the other nodes.",
+                    self.target.rules
+                ),
+                fix => fix.to_owned(),
+            },
         }
     }
 }
@@ -216,17 +219,17 @@ fn obstacle(
     let (lacks, alternative) = match method {
         "reject" => return Some(("has no pg_hba.conf entry that accepts it".to_owned(), "")),
         "cert" if !pooler.has_certificate => {
-            ("the pooler has no certificate", " Alternatively, give the pooler a client certificate.")
+            ("the pooler has no certificate", "Give the pooler a client certificate.")
         }
         "gss" | "sspi" | "oauth" => ("the pooler does not support it", ""),
         _ if by_password && encryption.is_empty() => {
-            ("the role has no password", " Alternatively, set a password for the role and in the pooler.")
+            ("the role has no password", "Set a password for the role and in the pooler.")
         }
         _ if by_password && login.lacks_password => {
-            ("the pooler has no password", " Alternatively, add the password to the pooler's auth_file.")
+            ("the pooler has no password", "Add the password to the pooler's auth_file.")
         }
         "scram-sha-256" if encryption == "md5" => {
-            ("the role's password is stored as md5", " Alternatively, set the password again.")
+            ("the role's password is stored as md5", "Set the password again.")
         }
         _ => return None,
     };

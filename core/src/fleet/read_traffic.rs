@@ -52,6 +52,7 @@ fn read_pgbouncer(mut section: Section<'_, '_>) -> PoolerKind {
             .optional_number("port", 1, u16::MAX.into())
             .map_or(PGBOUNCER_PORT, |n| u16::try_from(n).unwrap_or(PGBOUNCER_PORT)),
         user: section.text("user", "\"pgbouncer\""),
+        member: section.optional_text("member", "\"db1\"").unwrap_or_default(),
         old_endpoint,
         new_endpoint,
     };

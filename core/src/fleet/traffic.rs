@@ -1,7 +1,9 @@
 //! The fleet file's part about moving traffic: poolers, balancers, and the limits of a switchover.
 
-use pgleap_proto::traffic::{Balancer, Hook, PgBouncer, PgCat, PgDog, Pooler, pooler};
+use pgleap_proto::traffic::{Balancer, Hook, Member, PgBouncer, PgCat, PgDog, Pooler, pooler};
 use serde::{Deserialize, Serialize};
+
+use super::spec::ClusterSpec;
 
 /// A process that holds the connections of clients.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -36,6 +38,9 @@ pub enum PoolerKind {
         /// The same for the new primary.
         #[serde(default)]
         new_endpoint: String,
+        /// The old node to which it belongs. Empty: it leads to the primary.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        member: String,
     },
     /// A PgCat process.
     #[serde(rename = "pgcat")]
@@ -155,15 +160,29 @@ impl PoolerKind {
 }
 
 impl PoolerSpec {
+    /// The name of the old node to which it belongs.
+    pub fn member(&self) -> Option<&str> {
+        let PoolerKind::PgBouncer { member, .. } = &self.kind else { return None };
+        (!member.is_empty()).then_some(member)
+    }
+
     /// The pooler, as its agent needs it.
-    pub fn message(&self) -> Pooler {
+    pub fn message(&self, cluster: &ClusterSpec) -> Pooler {
         let kind = match &self.kind {
-            PoolerKind::PgBouncer { config, socket_dir, port, user, old_endpoint, new_endpoint } => {
+            PoolerKind::PgBouncer { config, socket_dir, port, user, old_endpoint, new_endpoint, member } => {
+                let member = cluster.old.nodes.iter().zip(0..).find(|(node, _)| node.name == *member).map(
+                    |(old, position)| Member {
+                        old: Some(cluster.old_node(old)),
+                        new: cluster.new.nodes.iter().map(|node| cluster.served_node(node)).collect(),
+                        position,
+                    },
+                );
                 pooler::Kind::Pgbouncer(PgBouncer {
                     config: config.clone(),
                     socket_dir: socket_dir.clone(),
                     port: u32::from(*port),
                     user: user.clone(),
+                    member: member.map(Box::new),
                     old_endpoint: old_endpoint.clone(),
                     new_endpoint: new_endpoint.clone(),
                 })

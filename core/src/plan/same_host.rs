@@ -2,6 +2,8 @@
 
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::{Action, StagePooler, TakePort};
+use pgleap_proto::traffic::Pooler;
 
 use super::types::{Finish, Plan, PlannedStep};
 
@@ -42,6 +44,44 @@ impl Plan {
         let number = |finish| self.steps.iter().filter(|step| step.finish == finish).count();
         number(Finish::TakePort) > 0
             && number(Finish::TakePort) == number(Finish::StopNew) + number(Finish::Convert)
+    }
+
+    /// The poolers that belong to an old member.
+    pub fn member_poolers(&self) -> impl Iterator<Item = &Pooler> {
+        self.steps.iter().filter_map(|step| match &step.action.kind {
+            Some(Kind::StagePooler(stage)) => {
+                stage.pooler.as_ref().filter(|pooler| pooler.member().is_some())
+            }
+            _ => None,
+        })
+    }
+
+    /// The action that gives the port of this old node to the new node beside it, with the old node's poolers.
+    pub fn successor(&self, old: &str) -> Option<TakePort> {
+        let poolers =
+            self.member_poolers().filter(|pooler| pooler.member().is_some_and(|(_, node)| node.name == old));
+        let take = self.steps.iter().find_map(|step| match &step.action.kind {
+            Some(Kind::TakePort(take)) if take.old.as_ref()?.name == old => Some(take),
+            _ => None,
+        });
+        Some(TakePort { poolers: poolers.cloned().collect(), ..take?.clone() })
+    }
+
+    /// The action that takes the place of a step's own when the new members replace old ones that have poolers.
+    pub fn replacing(&self, step: &PlannedStep, action: &Action) -> Option<Action> {
+        let kind = match action.kind.clone()? {
+            Kind::StagePooler(stage) => Kind::StagePooler(StagePooler { keeps_original: true, ..stage }),
+            Kind::TakePort(TakePort { old, primary_port, .. }) => {
+                let mut take = self.successor(&old.as_ref()?.name)?;
+                take.node.as_mut()?.patroni.as_mut()?.rest = old?.patroni?.rest;
+                Kind::TakePort(TakePort { primary_port, ..take })
+            }
+            _ if step.finish == Finish::StopOld => {
+                Kind::TakePort(TakePort { rest_port: true, ..self.successor(&step.node_name()?)? })
+            }
+            _ => return None,
+        };
+        Some(Action { kind: Some(kind) })
     }
 
     /// The port of the new primary after `finish --take-port`.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, KeepTraffic};
 use pgleap_proto::{Code, Diagnostic};
@@ -56,6 +57,12 @@ impl Operation {
         })
     }
 
+    /// Whether `finish` also moves Patroni's REST ports and the members' poolers.
+    pub fn replaces_members(&self) -> bool {
+        self.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port)
+            && self.plan.member_poolers().next().is_some()
+    }
+
     fn is_on_primary(&self, step: &PlannedStep) -> bool {
         self.plan.traffic_topology().is_some_and(|topology| match step.conversion() {
             Some((old, _)) => old.name == topology.old.what.name,
@@ -67,6 +74,10 @@ impl Operation {
     /// the old primary is converted last, and the new primary changes its port first.
     pub(super) fn next_to_retire(&self) -> Vec<&str> {
         let rank = |step: &&PlannedStep| match step.finish {
+            // Patroni would promote an old standby.
+            Finish::StopOld if self.replaces_members() => {
+                (1, matches!(step.action.kind, Some(Kind::StopLeader(_))))
+            }
             Finish::Convert if self.is_converting(step) => (1, false),
             Finish::Convert => (2, self.is_on_primary(step)),
             Finish::TakePort => (3, !self.is_on_primary(step)),
@@ -139,8 +150,18 @@ fn missing_monitor(operation: &Operation, conversion: &PlannedStep) -> Option<Pl
 /// Refuses a `finish` that could not be completed as requested.
 pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<(), Diagnostic> {
     let (plan, keeps_old) = (&operation.plan, operation.traffic.writer == Side::Old);
+    let members = plan.member_poolers().count();
     let is_routed = || {
-        plan.traffic_topology().is_some_and(|topology| topology.poolers.len() + topology.balancers.len() > 0)
+        plan.traffic_topology()
+            .is_some_and(|topology| topology.poolers.len() + topology.balancers.len() > members)
+    };
+    let without_port = |node: Option<Node>| Some(node?.patroni?.rest.rsplit_once(':')?.0.to_owned());
+    let stays = |step: &PlannedStep| {
+        step.finish == Finish::StopOld
+            && step
+                .node_name()
+                .and_then(|old| plan.successor(&old))
+                .is_none_or(|take| without_port(take.old) != without_port(take.node))
     };
     let (message, hint) = if keeps_old && plan.borrows() {
         (
@@ -154,8 +175,13 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
         )
     } else if takeover.take_port && is_routed() {
         (
-            "--take-port would cut off the poolers and balancers, which use the new port",
-            "Omit the option: their clients need no change.",
+            "--take-port would cut off the balancers, and the poolers that belong to no member",
+            "Omit the option, and keep them on the new port.",
+        )
+    } else if takeover.take_port && members > 0 && plan.steps.iter().any(stays) {
+        (
+            "--take-port requires a new node beside every old member, with a REST address that differs only by its port",
+            "Omit the option, and point the poolers and the load balancer to the new cluster yourself.",
         )
     } else {
         return Ok(());

@@ -34,6 +34,8 @@ pub struct FleetOptions {
     pub new_nodes: Vec<String>,
     /// For each new node, the old node whose host it uses. Empty if they have their own hosts.
     pub beside: Vec<String>,
+    /// Whether those new nodes use their neighbors' socket directories.
+    pub shares_sockets: bool,
     /// The Patroni that takes over the new cluster. `None` if the servers stay as pgleap runs them.
     pub new_patroni: Option<PatroniOptions>,
     /// The Patroni that creates the new nodes as a standby cluster. `None` if pgleap clones them. Needs
@@ -62,6 +64,7 @@ impl Default for FleetOptions {
             new_version: "18".into(),
             new_nodes: vec!["n1".into(), "n2".into()],
             beside: Vec::new(),
+            shares_sockets: false,
             new_patroni: None,
             seed: None,
             options: Vec::new(),
@@ -139,11 +142,12 @@ impl Fleet {
         let ports = base.node_ports(options.new_nodes.len())?;
         let mut new = Vec::new();
         for (name, port) in options.new_nodes.iter().zip(ports.iter().cycle()) {
+            let socket_owner = if options.shares_sockets { &options.beside[new.len()] } else { name };
             new.push(Server {
                 name: name.clone(),
                 bin_dir: new_bin.clone(),
                 data_dir: base.make_dir(format!("{name}/ledger"))?.join(&options.new_version),
-                socket_dir: base.make_dir(format!("{name}/run"))?,
+                socket_dir: base.make_dir(format!("{socket_owner}/run"))?,
                 address: base.network.address(name),
                 port: port.number,
             });

@@ -53,6 +53,7 @@ mod kill_leader;
 mod ledger;
 mod many_poolers;
 mod matrix;
+mod member_poolers;
 mod mtls;
 mod neighbors;
 mod next_operation;

@@ -181,7 +181,9 @@ async fn clients_on_other_connection_paths_follow_switchover() -> Result<()> {
     authority.certify(&scenario, scenario.leader(Side::New), LOOPBACK).await?;
     let error = refused(&scenario).await?;
     let (line, file) = (between(&error, "`", "`")?, between(&error, "` to ", " on host n1")?);
-    append(Path::new(file), &format!("{line}\n"))?;
+    for file in [Path::new(file), &scenario.leader(Side::Old).data_dir.join("pg_hba.conf")] {
+        append(file, &format!("{line}\n"))?;
+    }
 
     let haproxy =
         scenario.fleet.balancer.as_ref().context("no balancer")?.writing_config("shop").get_ports()[0];

@@ -158,7 +158,7 @@ async fn takes_the_old_ports(has_patroni: bool) -> Result<()> {
     let fleet = &scenario.fleet;
     scenario.start().await?;
     fleet.wait_done(TIMEOUT).await?;
-    fleet.pgleap_ok(&["switchover", "ledger", "--accept", switching::ACCEPT_WATCHED]).await?;
+    fleet.pgleap_ok(&["switchover", "ledger", "--accept", scenario.accept()]).await?;
     let ran = fleet.pgleap(&["finish", "ledger", "--yes", "--take-port", "--remove-old"]).await?;
     ensure!(ran.code == if has_patroni { 5 } else { 0 }, "{}", ran.text());
     if let Some(old) = &fleet.old.patroni {

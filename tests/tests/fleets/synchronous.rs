@@ -10,7 +10,7 @@
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::patroni::{Hba, PatroniOptions};
 use pgleap_tests::scenario::Scenario;
-use pgleap_tests::switching::{ACCEPT, Side, verb};
+use pgleap_tests::switching::{Side, verb};
 use pgleap_tests::{ledger, patroni_fleets};
 use serde_json::json;
 
@@ -74,7 +74,7 @@ async fn no_acknowledged_transaction_is_lost_when_a_publisher_crashes() -> Resul
 
     scenario.load(ledger::Options::light(20.0)).await?;
     // The old cluster has no archive.
-    for (side, accept) in [(Side::Old, ACCEPT), (Side::New, "no-archive")] {
+    for (side, accept) in [(Side::Old, scenario.accept()), (Side::New, "no-archive")] {
         crash_publisher(&mut scenario, side).await.with_context(|| format!("the {side:?} cluster"))?;
         scenario.fleet.pgleap_ok(&[verb(side), &scenario.fleet.name, "--accept", accept]).await?;
     }

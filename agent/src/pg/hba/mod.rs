@@ -144,6 +144,19 @@ pub fn carried_over(original: &str, from: u32, to: u32) -> String {
     original.split_inclusive('\n').map(one).collect()
 }
 
+/// Each rule without comments, and with single spaces.
+pub fn normalized(text: &str, major: u32) -> Vec<String> {
+    let rule = |line: tokens::Line| {
+        let fields = line
+            .fields
+            .iter()
+            .map(|field| Vec::from_iter(field.iter().map(|name| name.raw.as_str())).join(","));
+        Vec::from_iter(fields.chain(tokens::names(&line.rest, major).into_iter().map(|word| word.raw)))
+            .join(" ")
+    };
+    tokens::lines(text, major).into_iter().map(rule).collect()
+}
+
 /// Names in the file that only a running server can evaluate: groups (`+name`) and, from 16 on, regular
 /// expressions (`/…`).
 pub fn questions(original: &str, major: u32) -> Vec<String> {

@@ -29,7 +29,7 @@ impl PgBouncerDriver {
     pub(super) async fn inspect_and_stage(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Armed> {
         self.restore_settings().await?;
         let (files, armed) = self.inspect(ends, sessions).await?;
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         files.stage(&self.config, self.beside(), self.rule(&from, &to))?;
         self.waiting.clear();
         for _ in &armed.aliases {
@@ -40,10 +40,10 @@ impl PgBouncerDriver {
 
     /// Checks the running process and its configuration, and changes nothing.
     pub(super) async fn inspect(&mut self, ends: &Ends, sessions: SessionPools) -> Result<(Files, Armed)> {
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         let files = self.files()?;
+        let shown = self.databases(&files).await?;
         let console = self.control().await?;
-        let shown = status::databases(console).await?;
         let settings = status::settings(console).await?;
         let version = status::version(console).await?;
         let session_users = status::session_users(console).await?;
@@ -123,12 +123,7 @@ impl PgBouncerDriver {
     }
 
     fn check_has_entries(&self, files: &Files, from: &Endpoint, aliases: &[String]) -> Result<()> {
-        let own = &self.definition.socket_dir;
-        let on_disk = files.entries().any(|(entry, value)| {
-            let (host, port) = reached(value);
-            from.is_at(host.as_deref(), port, own) && !self.excluded.contains(&entry.name)
-        });
-        if on_disk || !aliases.is_empty() {
+        if self.has_entry_at(files, from) || !aliases.is_empty() {
             return Ok(());
         }
         Err(self
@@ -137,7 +132,7 @@ impl PgBouncerDriver {
                 self.definition.config, from.host, from.port
             ))
             .with_detail("Host names are compared as written.")
-            .with_hint("Use the address from the fleet file there, run RELOAD, and retry."))
+            .with_hint("Use the address from the fleet file there, run RELOAD, and retry. A pooler that always leads to its own host needs \"member\" in the fleet file instead."))
     }
 
     /// Refuses entries that bypass the endpoint and point directly to the source. They would not be moved.

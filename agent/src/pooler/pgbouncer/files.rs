@@ -211,11 +211,13 @@ impl Files {
 }
 
 impl ConfigFile {
-    /// Returns the backup if the rule leads back to it and the file was not edited in the meantime.
+    /// The new text as it follows from the backup, unless the file was edited in the meantime.
     fn original(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Option<String> {
         let backup = fs::read_to_string(beside.orig(&self.path)).ok()?;
-        let there = Rule { from: rule.to, to: rule.from, ..rule };
-        (there.apply(&backup, &self.entries_of(&backup)?)? == self.text).then_some(backup)
+        let (home, entries) = (rule.home.unwrap_or(rule.to), self.entries_of(&backup)?);
+        let toward = |to| Rule { from: home, to, ..rule }.apply(&backup, &entries);
+        rule.from.each().find(|there| toward(there).as_ref() == Some(&self.text))?;
+        if home == rule.to { Some(backup) } else { toward(rule.to) }
     }
 
     /// The entries of `[databases]` in another text of this file.
@@ -291,7 +293,13 @@ mod tests {
                     scope.spawn(move || {
                         let files = Files::load(config, &path.to_string_lossy()).unwrap();
                         let (from, to, excluded) = (place(1), place(2), Default::default());
-                        let rule = Rule { from: &from, to: &to, excluded: &excluded, own_socket_dir: "" };
+                        let rule = Rule {
+                            from: &from,
+                            to: &to,
+                            excluded: &excluded,
+                            own_socket_dir: "",
+                            home: None,
+                        };
                         start.wait();
                         let beside = BackupNames { operation: "op", pooler };
                         files.keep(config, beside, rule).unwrap();
@@ -306,6 +314,6 @@ mod tests {
     }
 
     fn place(port: u32) -> Endpoint {
-        Endpoint { host: "127.0.0.1".into(), port, socket_dir: None }
+        Endpoint { host: "127.0.0.1".into(), port, ..Endpoint::default() }
     }
 }

@@ -20,7 +20,7 @@ pub enum Item {
 /// One `name = value`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// In `[databases]` the name that clients use; `*` stands permanentlyy name without an entry.
+    /// In `[databases]` the name that clients use; `*` stands for every name without an entry.
     pub name: String,
     /// Place of the value in the text. In `[databases]` the value is a connection string.
     pub value: Range<usize>,

@@ -11,39 +11,66 @@ use super::repoint::reached;
 use super::{Ends, PgBouncerDriver, status};
 use crate::error::Result;
 use crate::pooler::console::column;
+use crate::pooler::endpoint::route;
 
 impl PgBouncerDriver {
     pub(super) async fn logins_of_pools(&mut self, ends: &Ends) -> Result<PoolerLogins> {
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         let files = self.files()?;
+        let shown = self.databases(&files).await?;
         let console = self.control().await?;
-        let (shown, settings) = (status::databases(console).await?, status::settings(console).await?);
+        let settings = status::settings(console).await?;
         let pools = console.run("SHOW POOLS").await?;
         let setting = |name: &str| settings.get(name).map_or("", String::as_str);
         // A file that the agent may not read may have any password.
-        let passwords =
-            std::fs::read_to_string(setting("auth_file")).ok().filter(|_| setting("auth_user").is_empty());
+        let passwords = match setting("auth_file") {
+            "" => Some(String::new()),
+            path => std::fs::read_to_string(path).ok(),
+        };
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let moved = files.moved_entries(self.beside(), self.rule(&from, &to));
         let mut logins = Vec::new();
-        for database in self.at(&shown, &from, &explicit) {
-            let name = if explicit.contains(&database.name) { database.name.as_str() } else { "*" };
-            let Some((_, entry)) = moved.iter().rfind(|(moved, _)| moved == name) else { continue };
-            let before = database.host.as_deref().unwrap_or_default();
-            let [before, after] =
-                ends.routes(&self.config, before, &reached(entry).0.unwrap_or_default()).await;
-            let has_own = pairs(entry)
-                .unwrap_or_default()
-                .iter()
-                .any(|pair| ["password", "auth_user"].contains(&&*pair.key));
-            let own = pools.iter().filter(|row| column(row, "database") == Some(&database.name));
-            logins.extend(own.filter_map(|row| column(row, "user")).map(|user| Login {
-                user: user.to_owned(),
-                database: database.database.clone(),
-                before: before.clone(),
-                after: after.clone(),
-                lacks_password: !has_own && passwords.as_ref().is_some_and(|text| !has_password(text, user)),
-            }));
+        // After a failover, a member's pooler may have to reach another host.
+        let remote = self.new_nodes().find(|node| node.host != self.config.host && !to.others.is_empty());
+        for (name, entry) in &moved {
+            let original = files.entries().filter(|(entry, _)| entry.name == *name).last();
+            let Some((_, original)) = original.filter(|(_, original)| original != entry) else { continue };
+            let [before, after] = [original, entry].map(|value| reached(value).0.unwrap_or_default());
+            let [before, after] = ends.routes(&self.config, &before, &after).await;
+            let mut routes = vec![after];
+            if let Some(node) = remote {
+                routes.push(Some(route(&self.config, node, &node.address, false).await));
+            }
+            let pairs = pairs(entry).unwrap_or_default();
+            let option =
+                |key| pairs.iter().rfind(|pair| pair.key == key).map_or(setting(key), |pair| &pair.value);
+            let (auth_user, mut users) = (option("auth_user"), BTreeSet::new());
+            for database in
+                shown.iter().filter(|it| it.name == *name || name == "*" && !explicit.contains(&it.name))
+            {
+                let own = pools.iter().filter(|row| column(row, "database") == Some(&database.name));
+                users.extend(own.filter_map(|row| Some((column(row, "user")?, database.database.as_str()))));
+            }
+            // It has no pool before the first client.
+            if !auth_user.is_empty() && users.is_empty() && ["", name].contains(&option("auth_dbname")) {
+                users.extend(
+                    [option("dbname"), name, "postgres"]
+                        .into_iter()
+                        .find(|it| !["", "*"].contains(it))
+                        .map(|it| (auth_user, it)),
+                );
+            }
+            for (user, database) in users {
+                let lacks_password = option("password").is_empty()
+                    && passwords.as_ref().is_some_and(|text| lacks_password(text, user, auth_user));
+                logins.extend(routes.iter().map(|after| Login {
+                    user: user.to_owned(),
+                    database: database.to_owned(),
+                    before: before.clone(),
+                    after: after.clone(),
+                    lacks_password,
+                }));
+            }
         }
         let authorities = certificates(Path::new(setting("server_tls_ca_file")));
         Ok(PoolerLogins {
@@ -56,12 +83,16 @@ impl PgBouncerDriver {
     }
 }
 
-/// Whether the text of an `auth_file` has a password for this user.
-fn has_password(auth_file: &str, user: &str) -> bool {
+/// `auth_user` looks up the secrets of all others. No client proves its own, so a SCRAM secret is of no use for it.
+fn lacks_password(auth_file: &str, user: &str, auth_user: &str) -> bool {
     let name = super::quoted(user);
     let behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));
     let mut passwords = behind.filter(|behind| behind.starts_with([' ', '\t'])).map(str::trim_start);
-    passwords.any(|password| password.starts_with("\"\"\"") || !password.starts_with("\"\""))
+    let is_usable = |password: &str| {
+        (password.starts_with("\"\"\"") || !password.starts_with("\"\""))
+            && (user != auth_user || !password.starts_with("\"SCRAM-SHA-256$"))
+    };
+    (auth_user.is_empty() || user == auth_user) && !passwords.any(is_usable)
 }
 
 #[cfg(test)]
@@ -71,7 +102,14 @@ mod tests {
     #[test]
     fn an_empty_password_is_none() {
         let text = "\"app\" \"\"\"x\"\n\"trusted\" \"\"\n;\"gone\" \"x\"\n\"a\"\"b\" \"md5x\"\n";
-        let found = ["app", "a\"b", "trusted", "gone", "a", "ap"].map(|user| has_password(text, user));
+        let found = ["app", "a\"b", "trusted", "gone", "a", "ap"].map(|user| !lacks_password(text, user, ""));
         assert_eq!(found, [true, true, false, false, false, false]);
+    }
+
+    #[test]
+    fn auth_user_needs_its_own_password() {
+        let files = ["", r#""pool" "SCRAM-SHA-256$4096:x""#, r#""pool" "plain""#];
+        assert_eq!(files.map(|text| lacks_password(text, "pool", "pool")), [true, true, false]);
+        assert!(!lacks_password("", "app", "pool"));
     }
 }

@@ -7,7 +7,8 @@
 //! - RELOAD keeps pauses. It marks servers of changed entries, which PgBouncer then closes when they are
 //!   released. It also applies a changed `*` to databases that were opened through it.
 //! - A database that was opened through `*` leaves `SHOW DATABASES` while it is unused, and stays paused.
-//!   So the agent remembers the names of paused databases.
+//!   So the agent remembers the names of paused databases. With `auth_dbname`, even one that has clients may be
+//!   missing there, and only `SHOW POOLS` has it (1.26).
 //!
 //! Some settings need other values during a pause (`settings.rs`).
 
@@ -50,9 +51,11 @@ pub struct PgBouncerDriver {
     operation: String,
     name: String,
     definition: PgBouncer,
+    /// The member to which it belongs.
+    home: Option<Endpoint>,
     /// Entries that pgleap never moves.
     excluded: BTreeSet<String>,
-    /// The connection permanentlyything but PAUSE.
+    /// The connection for everything but PAUSE.
     control: Option<Console>,
     /// Connections opened beforehand, one for each PAUSE.
     waiting: Vec<Console>,
@@ -71,6 +74,10 @@ impl PgBouncerDriver {
     ) -> PgBouncerDriver {
         let (operation, name) = (operation.to_owned(), name.to_owned());
         PgBouncerDriver {
+            home: definition
+                .member
+                .as_ref()
+                .and_then(|member| Some(Endpoint::of(&config, member.old.as_ref()?))),
             config,
             operation,
             name,
@@ -86,12 +93,34 @@ impl PgBouncerDriver {
         Endpoint::of(&self.config, node)
     }
 
+    fn new_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.definition.member.iter().flat_map(|member| &member.new)
+    }
+
+    /// Where entries point before and after a move. A member's pooler may be at any new node.
+    fn places(&self, ends: &Ends) -> (Endpoint, Endpoint) {
+        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let mut others = Vec::from_iter(self.new_nodes().map(|node| self.place(node)));
+        if !others.contains(&from) {
+            return (from, Endpoint { others, ..to });
+        }
+        others.retain(|other| *other != to);
+        let from = if from == to { others.pop().unwrap_or_default() } else { from };
+        (Endpoint { others, ..from }, to)
+    }
+
     fn beside(&self) -> BackupNames<'_> {
         BackupNames { operation: &self.operation, pooler: &self.name }
     }
 
     fn rule<'a>(&'a self, from: &'a Endpoint, to: &'a Endpoint) -> Rule<'a> {
-        Rule { from, to, excluded: &self.excluded, own_socket_dir: &self.definition.socket_dir }
+        Rule {
+            from,
+            to,
+            excluded: &self.excluded,
+            own_socket_dir: &self.definition.socket_dir,
+            home: self.home.as_ref(),
+        }
     }
 
     fn files(&self) -> Result<Files> {
@@ -105,6 +134,31 @@ impl PgBouncerDriver {
             _ => open(&self.definition).await?,
         };
         Ok(self.control.insert(console))
+    }
+
+    /// The databases that have an entry or a pool.
+    async fn databases(&mut self, files: &Files) -> Result<Vec<Database>> {
+        let console = self.control().await?;
+        let mut all = status::databases(console).await?;
+        let Some((_, entry)) = files.entries().filter(|(entry, _)| entry.name == "*").last() else {
+            return Ok(all);
+        };
+        let ((host, port), pairs) = (repoint::reached(entry), ini::pairs(entry).unwrap_or_default());
+        let option = |key| pairs.iter().rfind(|pair| pair.key == key).map(|pair| pair.value.clone());
+        for name in status::pooled_databases(console).await? {
+            if all.iter().all(|database| database.name != name) {
+                let database = option("dbname").unwrap_or_else(|| name.clone());
+                all.push(Database {
+                    name,
+                    host: host.clone(),
+                    port,
+                    database,
+                    pool_mode: option("pool_mode"),
+                    paused: false,
+                });
+            }
+        }
+        Ok(all)
     }
 
     /// Whether the switchover moves an entry of this name. `explicit` has the names in the configuration;
@@ -172,7 +226,7 @@ impl PgBouncerDriver {
         changed: bool,
         paused: &[String],
     ) -> Result<Vec<String>> {
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let mut reloaded = changed;
         let mut shown =
@@ -229,7 +283,7 @@ impl PgBouncerDriver {
     /// PgBouncer is restarted.
     ///
     /// This is the first action of the move, so that a later attempt repeats it.
-    async fn kill_incompatible_pools(&mut self, ends: &Ends, files: &Files) -> Result<()> {
+    async fn kill_incompatible_pools(&mut self, ends: &Ends, files: &Files, paused: &[String]) -> Result<()> {
         let (from, to) = (ends.from.major, ends.to.major);
         // Clients are waiting, so the version is queried only where it matters.
         if !status::forgets_a_setting(from, to)
@@ -238,10 +292,21 @@ impl PgBouncerDriver {
             return Ok(());
         }
         let explicit = files.entries().map(|(entry, _)| entry.name.clone()).collect();
-        let shown = status::databases(self.control().await?).await?;
-        let there = self.at(&shown, &self.place(&ends.from), &explicit);
-        let names: Vec<&String> = there.into_iter().map(|database| &database.name).collect();
-        self.close(&names).await
+        let shown = self.databases(files).await?;
+        let there = self.at(&shown, &self.places(ends).0, &explicit);
+        // An aborted switchover moves nothing.
+        let is_moved = !there.is_empty() || self.has_entry_at(files, &self.places(ends).0);
+        let names =
+            there.into_iter().map(|database| &database.name).chain(paused.iter().filter(|_| is_moved));
+        self.close(&Vec::from_iter(BTreeSet::from_iter(names))).await
+    }
+
+    fn has_entry_at(&self, files: &Files, place: &Endpoint) -> bool {
+        files.entries().any(|(entry, value)| {
+            let (host, port) = repoint::reached(value);
+            place.is_at(host.as_deref(), port, &self.definition.socket_dir)
+                && !self.excluded.contains(&entry.name)
+        })
     }
 
     /// Closes the connections of these entries' clients, who may log in again at once and wait for `RESUME`.
@@ -286,7 +351,7 @@ impl Driver for PgBouncerDriver {
 
     async fn preflight(&mut self, ends: &Ends, sessions: SessionPools) -> Result<Vec<String>> {
         let (files, _) = self.inspect(ends, sessions).await?;
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         // Only writing shows whether the agent may create files there with this owner and mode.
         let written = files.stage(&self.config, self.beside(), self.rule(&from, &to));
         files.unstage(self.beside());
@@ -305,13 +370,21 @@ impl Driver for PgBouncerDriver {
     }
 
     async fn aliases(&mut self, ends: &Ends) -> Result<Vec<String>> {
-        let explicit = self.files()?.entries().map(|(entry, _)| entry.name.clone()).collect();
-        let shown = status::databases(self.control().await?).await?;
-        let at = self.at(&shown, &self.place(&ends.from), &explicit);
+        let files = &self.files()?;
+        let explicit = files.entries().map(|(entry, _)| entry.name.clone()).collect();
+        let shown = self.databases(files).await?;
+        let at = self.at(&shown, &self.places(ends).0, &explicit);
         Ok(at.into_iter().map(|database| database.name.clone()).collect())
     }
 
+    fn is_configured_for(&self, ends: &Ends) -> Result<bool> {
+        Ok(self.has_entry_at(&self.files()?, &self.places(ends).0))
+    }
+
     async fn in_use(&mut self, ends: &Ends) -> Result<Vec<i32>> {
+        if ends.drain.is_some() {
+            return Ok(Vec::new());
+        }
         let mut aliases = self.aliases(ends).await?;
         aliases.retain(|alias| !self.closing.contains(alias));
         status::busy(self.control().await?, &aliases).await
@@ -329,8 +402,8 @@ impl Driver for PgBouncerDriver {
         self.quiesce_logins(aliases, hold).await
     }
 
-    async fn pause(&mut self, _ends: &Ends, aliases: &[String], limit: Duration) -> Result<Pause> {
-        let end = tokio::time::Instant::now() + limit;
+    async fn pause(&mut self, ends: &Ends, aliases: &[String], limit: Duration) -> Result<Pause> {
+        let end = tokio::time::Instant::now() + ends.drain.unwrap_or(limit);
         let definition = self.definition.clone();
         let mut opened = std::mem::take(&mut self.waiting);
         opened.retain(|console| !console.is_closed());
@@ -348,7 +421,7 @@ impl Driver for PgBouncerDriver {
             tokio::time::timeout_at(end, request)
         });
         let responses = join_all(requests).await;
-        let timed_out = responses.iter().any(std::result::Result::is_err);
+        let timed_out = ends.drain.is_none() && responses.iter().any(std::result::Result::is_err);
         let mut refused = Vec::new();
         for response in responses {
             match response {
@@ -378,9 +451,9 @@ impl Driver for PgBouncerDriver {
     }
 
     async fn resume(&mut self, ends: &Ends, paused: &[String]) -> Result<Resumed> {
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         let files = self.files()?;
-        let ended = match self.kill_incompatible_pools(ends, &files).await {
+        let ended = match self.kill_incompatible_pools(ends, &files, paused).await {
             // A process that does not run remembers nothing.
             Err(_) if is_down(&self.definition).await => Ok(()),
             ended => ended,
@@ -425,7 +498,7 @@ impl Driver for PgBouncerDriver {
     }
 
     async fn keep(&mut self, ends: &Ends) -> Result<Vec<String>> {
-        let (from, to) = (self.place(&ends.from), self.place(&ends.to));
+        let (from, to) = self.places(ends);
         let files = self.files()?;
         files.keep(&self.config, self.beside(), self.rule(&from, &to))?;
         let own = &self.definition.socket_dir;

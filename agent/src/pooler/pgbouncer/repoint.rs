@@ -24,6 +24,8 @@ pub struct Rule<'a> {
     pub excluded: &'a BTreeSet<String>,
     /// See [`Endpoint::is_at`].
     pub own_socket_dir: &'a str,
+    /// The member to which the pooler belongs.
+    pub home: Option<&'a Endpoint>,
 }
 
 impl Rule<'_> {
@@ -33,13 +35,23 @@ impl Rule<'_> {
         !self.excluded.contains(&entry.name) && self.from.is_at(host.as_deref(), port, self.own_socket_dir)
     }
 
+    /// The new host of an entry. A member's pooler keeps its way to its own host, so that the same rules admit it.
+    fn host(&self, value: &str) -> Option<&str> {
+        let Some(socket_dir) = self.home.and(self.to.socket_dir.as_deref()) else {
+            return Some(&self.to.host);
+        };
+        (!self.to.is_itself_at(reached(value).0.as_deref(), self.to.port, self.own_socket_dir))
+            .then_some(socket_dir)
+    }
+
     /// Returns the text with these entries moved, or `None` if no entry has to be moved.
     pub fn apply(&self, text: &str, entries: &[Entry]) -> Option<String> {
         let mut moved = String::with_capacity(text.len() + 64);
         let mut copied = 0;
         for entry in entries.iter().filter(|entry| self.moves(text, entry)) {
             moved.push_str(text.get(copied..entry.value.start)?);
-            moved.push_str(&repointed(text.get(entry.value.clone())?, self.to));
+            let value = text.get(entry.value.clone())?;
+            moved.push_str(&repointed(value, self.host(value), self.to.port));
             copied = entry.value.end;
         }
         (copied > 0).then(|| moved + text.get(copied..).unwrap_or_default())
@@ -47,15 +59,15 @@ impl Rule<'_> {
 }
 
 /// Returns a connection string with another host and port. Everything else stays as it was.
-fn repointed(value: &str, to: &Endpoint) -> String {
+fn repointed(value: &str, host: Option<&str>, to: u32) -> String {
     let pairs = pairs(value).unwrap_or_default();
     let mut text = String::new();
     let mut copied = 0;
-    let port = to.port.to_string();
+    let port = to.to_string();
     for Pair { key, place, .. } in &pairs {
-        let new = match key.as_str() {
-            "host" => &to.host,
-            "port" => &port,
+        let new = match (key.as_str(), host) {
+            ("host", Some(host)) => host,
+            ("port", _) => &port,
             _ => continue,
         };
         let was_quoted = value.get(place.clone()).is_some_and(|old| old.starts_with('\''));
@@ -65,8 +77,10 @@ fn repointed(value: &str, to: &Endpoint) -> String {
     }
     text.push_str(value.get(copied..).unwrap_or_default());
     let has = |wanted: &str| pairs.iter().any(|pair| pair.key == wanted);
-    let missing =
-        [("host", &to.host, !has("host")), ("port", &port, !has("port") && to.port != DEFAULT_PORT)];
+    let missing = [
+        ("host", host.unwrap_or_default(), host.is_some() && !has("host")),
+        ("port", &port, !has("port") && to != DEFAULT_PORT),
+    ];
     for (key, new, _) in missing.into_iter().filter(|(.., missing)| *missing) {
         let space = if text.is_empty() { "" } else { " " };
         text.push_str(&format!("{space}{key}={}", quoted(new, false)));
@@ -87,7 +101,7 @@ mod tests {
     use super::*;
 
     fn place(host: &str, port: u32) -> Endpoint {
-        Endpoint { host: host.into(), port, socket_dir: None }
+        Endpoint { host: host.into(), port, ..Endpoint::default() }
     }
 
     fn entries(text: &str) -> Vec<Entry> {
@@ -105,7 +119,8 @@ mod tests {
 
     fn moved(text: &str, from: &Endpoint, to: &Endpoint, excluded: &[&str]) -> Option<String> {
         let excluded = excluded.iter().map(ToString::to_string).collect();
-        Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own" }.apply(text, &entries(text))
+        Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own", home: None }
+            .apply(text, &entries(text))
     }
 
     #[test]
@@ -123,7 +138,12 @@ mod tests {
 
     #[test]
     fn entries_over_a_socket_are_those_of_this_host() {
-        let here = Endpoint { host: "10.0.0.1".into(), port: 5432, socket_dir: Some("/run/pg".into()) };
+        let here = Endpoint {
+            host: "10.0.0.1".into(),
+            port: 5432,
+            socket_dir: Some("/run/pg".into()),
+            ..Endpoint::default()
+        };
         let text = "[databases]\na = host=/run/pg\nb =\nc = dbname=c\n";
         let new = place("10.0.0.2", 5432);
         assert_eq!(

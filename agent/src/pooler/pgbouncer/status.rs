@@ -66,6 +66,17 @@ pub async fn databases(console: &Console) -> Result<Vec<Database>> {
     Ok(databases.collect())
 }
 
+/// The names of the databases that have a pool.
+pub async fn pooled_databases(console: &Console) -> Result<BTreeSet<String>> {
+    let rows = console.run("SHOW POOLS").await?;
+    Ok(rows
+        .iter()
+        .filter_map(|row| column(row, "database"))
+        .filter(|name| *name != CONSOLE)
+        .map(str::to_owned)
+        .collect())
+}
+
 /// The active settings.
 pub async fn settings(console: &Console) -> Result<BTreeMap<String, String>> {
     let rows = console.run("SHOW CONFIG").await?;

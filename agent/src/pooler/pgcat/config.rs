@@ -215,7 +215,7 @@ database = "other"
 
     #[test]
     fn pools_wait_at_a_gate_and_others_stay_as_they_are() {
-        let old = Endpoint { host: "10.0.0.1".into(), port: 5432, socket_dir: None };
+        let old = Endpoint { host: "10.0.0.1".into(), port: 5432, ..Endpoint::default() };
         let config = Config::read(TEXT).unwrap();
         assert_eq!(config.address(), ("127.0.0.1".to_owned(), 6433));
         let pools = ["shop".to_owned()];

@@ -57,7 +57,7 @@ pub struct PgCatDriver {
 
 /// A gate, as PgCat reaches it.
 fn gate_at(port: u16) -> Endpoint {
-    Endpoint { host: "127.0.0.1".into(), port: port.into(), socket_dir: None }
+    Endpoint { host: "127.0.0.1".into(), port: port.into(), ..Endpoint::default() }
 }
 
 impl PgCatDriver {

@@ -6,11 +6,13 @@ use async_trait::async_trait;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, TakePort};
 
+use super::take_rest_port::checkpoint;
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::patroni::Daemon;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::{auto_conf, settings, sql, standby};
+use crate::pooler::member::Neighbors;
 use crate::step::{Probe, Step, verify_by_probe};
 use crate::upgrade::config_file;
 use crate::wait::Wait;
@@ -34,10 +36,30 @@ impl TakePortStep {
             && ctl::state(&node).await? != ctl::ServerState::Stopped)
     }
 
-    async fn serves(&self) -> Result<bool> {
+    fn poolers<'a>(&'a self, cx: &'a Context) -> Result<Neighbors<'a>> {
+        Ok(Neighbors { cx, poolers: &self.0.poolers, node: required(&self.0.node, "node")? })
+    }
+
+    async fn serves(&self, must_stream: bool) -> Result<bool> {
         let session = sql::connect_any(&self.moved()?).await?;
         Ok(self.has_port().await?
-            && (!sql::in_recovery(&session).await? || standby::receiver(&session).await?.is_streaming()))
+            && (!must_stream
+                || !sql::in_recovery(&session).await?
+                || standby::receiver(&session).await?.is_streaming()))
+    }
+
+    async fn wait(&self, must_stream: bool) -> Result<()> {
+        let (node, wait) = (self.moved()?, Wait::of(START_TIMEOUT));
+        while !self.serves(must_stream).await.unwrap_or(false) {
+            if !wait.again().await {
+                return Err(StepError::unspecified(format!(
+                    "node {} does not accept connections on port {}, or does not stream",
+                    node.name, node.port
+                ))
+                .with_hint("Check the server log, then retry."));
+            }
+        }
+        Ok(())
     }
 
     async fn restart(&self, cx: &Context) -> Result<()> {
@@ -48,7 +70,17 @@ impl TakePortStep {
             .with_context(|| format!("port {port} is not free"))?;
         config_file::disable_start(cx, required(&self.0.old, "old")?)?;
         if let Some(patroni) = &node.patroni {
-            return Daemon::of(&cx.config, node, patroni)?.change_port(cx, moved.port).await;
+            let (daemon, poolers) = (Daemon::of(&cx.config, node, patroni)?, self.poolers(cx)?);
+            // An interrupted attempt may have left them paused.
+            poolers.point(node).await?;
+            daemon.change_port(moved.port).await?;
+            checkpoint(node).await;
+            poolers.pause(&moved).await;
+            if daemon.restart().await? {
+                return Ok(());
+            }
+            return Err(StepError::unspecified(format!("Patroni has not restarted node {}", node.name))
+                .with_hint("Check its log, then retry."));
         }
         ctl::manager(node).stop(StopMode::Fast).await?;
         // In a connection string, the last value counts.
@@ -67,24 +99,24 @@ impl TakePortStep {
 impl Step for TakePortStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         cx.confine(&self.moved()?.data_dir)?;
-        Ok(if self.serves().await.unwrap_or(false) { Probe::Done(Output::default()) } else { Probe::Ready })
+        let is_done = self.serves(true).await.unwrap_or(false) && self.poolers(cx)?.are_released();
+        Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        if !self.has_port().await? {
-            self.restart(cx).await?;
-        }
-        let (node, wait) = (self.moved()?, Wait::of(START_TIMEOUT));
-        while !self.serves().await.unwrap_or(false) {
-            if !wait.again().await {
-                return Err(StepError::unspecified(format!(
-                    "node {} does not accept connections on port {}, or does not stream",
-                    node.name, node.port
-                ))
-                .with_hint("Check the server log, then retry."));
+        let (poolers, moved) = (self.poolers(cx)?, self.moved()?);
+        let restarted = async {
+            if !self.has_port().await? {
+                self.restart(cx).await?;
             }
-        }
-        Ok(())
+            self.wait(false).await
+        };
+        let restarted = restarted.await;
+        let is_unchanged = restarted.is_err() && sql::connect_any(poolers.node).await.is_ok();
+        poolers.point(if is_unchanged { poolers.node } else { &moved }).await?;
+        restarted?;
+        self.wait(true).await?;
+        poolers.release().await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {

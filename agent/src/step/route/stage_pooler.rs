@@ -9,14 +9,13 @@
 //! run, the undo works on the files alone.
 
 use async_trait::async_trait;
-use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, StagePooler};
-use pgleap_proto::traffic::Side;
+use pgleap_proto::traffic::{Pooler, Side};
 
 use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError};
-use crate::pooler::{Absent, Driver, Ends, ExcludedEntries, PauseLease, SessionPools, of};
+use crate::pooler::{Absent, Driver, Ends, ExcludedEntries, PauseLease, SessionPools, member, of};
 use crate::step::{Probe, Step};
 
 /// See [`StagePooler`].
@@ -30,7 +29,7 @@ impl Step for StagePoolerStep {
         }
         let name = self.name()?;
         let excluded = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?;
-        if excluded.is_none() && self.0.former_primaries.is_empty() {
+        if excluded.is_none() && (self.0.former_primaries.is_empty() || self.pooler()?.member().is_some()) {
             return Ok(Probe::Ready);
         }
         let ends = self.ends(Side::New)?;
@@ -74,6 +73,7 @@ impl Step for StagePoolerStep {
             // The saved configuration points to a former primary, so a cancel must not restore it.
             driver.forget().await?;
         }
+        member::begin(cx, self.pooler()?)?;
         // Saved first: everything that follows skips the entries that lead to the new cluster already.
         let excluded =
             ExcludedEntries { aliases: driver.keep(&ends).await?, ..ExcludedEntries::of(&ends.from) };
@@ -102,6 +102,10 @@ impl Step for StagePoolerStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let (state_dir, name) = (&cx.config.state_dir, self.name()?);
+        if self.0.keeps_original {
+            return self.point(cx, self.driver(cx)?.as_mut(), &self.ends(Side::New)?).await;
+        }
+        member::end(cx, self.pooler()?).await?;
         if ExcludedEntries::load(state_dir, &cx.operation, name)?.is_none() {
             // The pooler was never staged, so it was never armed or moved. An interrupted run may have left
             // copies.
@@ -128,14 +132,8 @@ impl StagePoolerStep {
     fn redirections(&self, writer: Side) -> Result<Vec<Ends>> {
         let Ends { to, endpoints: [_, has_endpoint], .. } = self.ends(writer)?;
         // A proxy or a virtual address follows the primary automatically.
-        let former = self.0.former_primaries.iter().filter(|_| !has_endpoint);
-        let ends = |from: &Node| Ends {
-            from: from.clone(),
-            to: to.clone(),
-            leader: from.clone(),
-            endpoints: [false; 2],
-        };
-        Ok(former.map(ends).collect())
+        let follows = has_endpoint || self.pooler()?.member().is_some();
+        Ok(self.0.former_primaries.iter().filter(|_| !follows).map(|from| Ends::between(from, &to)).collect())
     }
 
     async fn follow_failover(&self, cx: &Context, writer: Side) -> Result<()> {
@@ -166,12 +164,16 @@ impl StagePoolerStep {
         Ok(())
     }
 
+    fn pooler(&self) -> Result<&Pooler> {
+        required(&self.0.pooler, "pooler")
+    }
+
     fn name(&self) -> Result<&str> {
-        Ok(&required(&self.0.pooler, "pooler")?.name)
+        Ok(&self.pooler()?.name)
     }
 
     fn driver(&self, cx: &Context) -> Result<Box<dyn Driver>> {
-        of(&cx.config, &cx.operation, required(&self.0.pooler, "pooler")?)
+        of(&cx.config, &cx.operation, self.pooler()?)
     }
 
     fn ends(&self, to: Side) -> Result<Ends> {

@@ -15,7 +15,7 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let leader = view.leader()?;
-    let mut problems = Vec::new();
+    let mut problems = members_without_pooler(view);
     for (host, reply) in &view.facts.replies {
         for pooler in &reply.poolers {
             let Some(facts) = pooler.moves.iter().find(|facts| facts.source == leader.spec.name) else {
@@ -48,6 +48,26 @@ fn run(view: &View<'_>) -> Verdict {
         }
     }
     Some(problems)
+}
+
+fn members_without_pooler(view: &View<'_>) -> Vec<Problem> {
+    let members = Vec::from_iter(view.cluster.poolers.iter().filter_map(|pooler| pooler.member()));
+    let others = view
+        .cluster
+        .old
+        .nodes
+        .iter()
+        .filter(|node| !members.is_empty() && !members.contains(&node.name.as_str()));
+    let hint = "If it has one, declare it. Otherwise its clients stay on the old cluster.";
+    others
+        .map(|node| {
+            Problem::warning(
+                format!("node {}", node.name),
+                "other members have a pooler, but this one has none".to_owned(),
+                hint,
+            )
+        })
+        .collect()
 }
 
 /// A virtual address or a Consul name may not resolve to a host until the new cluster has a primary.

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::super::reader::Reader;
-use super::super::spec::FleetSpec;
-use super::super::traffic::PoolerKind;
+use super::super::spec::{ClusterSpec, FleetSpec};
+use super::super::traffic::{PoolerKind, PoolerSpec};
 use super::hosts::is_endpoint;
 use super::{balancer_path, pooler_path};
 
@@ -53,6 +53,9 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             };
             once(&mut processes, reader, &pooler.host, process, key);
             endpoints(reader, &format!("{path}.{}", pooler.kind.key()), pooler.kind.endpoints());
+            if let Some((message, hint)) = member_fault(cluster, pooler) {
+                reader.fault(&format!("{path}.pgbouncer.member"), message, hint);
+            }
         }
         for (n, balancer) in cluster.balancers.iter().enumerate() {
             let path = format!("{}.haproxy", balancer_path(c, n));
@@ -80,6 +83,24 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             }
         }
     }
+}
+
+fn member_fault(cluster: &ClusterSpec, pooler: &PoolerSpec) -> Option<(&'static str, &'static str)> {
+    let name = pooler.member()?;
+    Some(if !cluster.old.nodes.iter().any(|node| node.name == name && node.host == pooler.host) {
+        ("there is no such old node on the pooler's host", "Use the name of a [[cluster.old.node]].")
+    } else if pooler.kind.endpoints() != ["", ""] {
+        ("cannot be combined with endpoints", "Remove old_endpoint and new_endpoint.")
+    } else if cluster.old.patroni.is_none() || cluster.new.patroni.is_none() {
+        ("Patroni must manage both clusters", "Add [cluster.old.patroni] and [cluster.new.patroni].")
+    } else if cluster.borrows() {
+        (
+            "a borrowed or replaced member would leave its pooler without a role",
+            "Run the new nodes side by side, or on new hosts.",
+        )
+    } else {
+        return None;
+    })
 }
 
 /// A pooler reaches either both primaries by an endpoint, or none.

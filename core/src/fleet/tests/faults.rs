@@ -150,6 +150,13 @@ const CASES: &[(&str, &[(&str, &str)])] = &[
         )],
     ),
     (
+        "a pooler of an unknown member",
+        &[(
+            OPTIONS,
+            "[[cluster.pooler]]\nname = \"a\"\nhost = \"db1\"\npgbouncer = { config = \"/c\", socket_dir = \"/s\", user = \"u\", member = \"nobody\" }\n[cluster.options]",
+        )],
+    ),
+    (
         "a balancer with one side, twice",
         &[(
             OPTIONS,

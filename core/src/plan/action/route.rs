@@ -69,7 +69,7 @@ fn keep_traffic(draft: &Draft<'_>, node: Node, side: Side, leader: bool) -> Keep
 pub(in crate::plan) fn stage_pooler(draft: &Draft<'_>, pooler: &PoolerSpec) -> Action {
     of(Kind::StagePooler(StagePooler {
         operation: draft.operation.to_owned(),
-        pooler: Some(pooler.message()),
+        pooler: Some(pooler.message(draft.cluster)),
         old_leader: Some(draft.old_primary_endpoint()),
         new_leader: Some(draft.new_primary_endpoint()),
         refuse_session_pools: draft.cluster.traffic.refuse_session_pools,

@@ -53,6 +53,6 @@ pub(in crate::plan) fn take_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
     of(Kind::TakePort(TakePort {
         node: Some(draft.cluster.served_node(node)),
         old: draft.neighbor(node),
-        primary_port: 0,
+        ..TakePort::default()
     }))
 }

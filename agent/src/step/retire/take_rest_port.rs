@@ -1,0 +1,66 @@
+//! Stops the Patroni of an old member, and has that of the new node beside it answer the load balancers' checks.
+
+use async_trait::async_trait;
+use pgleap_proto::node::{Node, Patroni};
+use pgleap_proto::step::{Output, TakePort};
+
+use crate::context::Context;
+use crate::error::{Result, required};
+use crate::patroni::Daemon;
+use crate::pg::{sql, standby};
+use crate::pooler::member::{FALL_TIME, Neighbors};
+use crate::step::{Probe, Step};
+
+/// See [`TakePort`].
+pub struct TakeRestPortStep(pub TakePort);
+
+#[async_trait]
+impl Step for TakeRestPortStep {
+    async fn probe(&self, cx: &Context) -> Result<Probe> {
+        let old = Daemon::of_request(cx, &self.0.old)?;
+        if !old.has_left() {
+            old.check_removable(&cx.config)?;
+        }
+        Ok(Probe::Ready)
+    }
+
+    async fn act(&self, cx: &Context) -> Result<()> {
+        let (node, member) = (required(&self.0.node, "node")?, required(&self.0.old, "old")?);
+        let (old, new) = (Daemon::of_request(cx, &self.0.old)?, Daemon::of_request(cx, &self.0.node)?);
+        let address =
+            Patroni { scope: new.scope().to_owned(), ..required(&member.patroni, "patroni")?.clone() };
+        let (moved, poolers) =
+            (Daemon::of(&cx.config, node, &address)?, Neighbors { cx, poolers: &self.0.poolers, node });
+        let is_primary = !sql::in_recovery(&sql::connect_any(node).await?).await?;
+        if !moved.is_running().await.unwrap_or(false) {
+            // Writers arrive as soon as the port has changed hands.
+            if is_primary {
+                poolers.point(node).await?;
+            }
+            checkpoint(member).await;
+            new.take_rest_port(cx, &old, &moved).await?;
+        }
+        if !is_primary && !standby::is_configured(member.data_dir.as_ref()) {
+            tokio::time::sleep(FALL_TIME).await;
+        }
+        poolers.point(node).await
+    }
+
+    async fn verify(&self, _: &Context) -> Result<Output> {
+        // `act` ends only when the new Patroni responds there.
+        Ok(Output::default())
+    }
+
+    async fn undo(&self, _: &Context) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Shortens the shutdown of a server that is running.
+pub(super) async fn checkpoint(node: &Node) {
+    if let Ok(session) = sql::connect_any(node).await
+        && let Err(error) = session.batch_execute("CHECKPOINT").await
+    {
+        tracing::warn!(node = node.name, %error, "could not run a checkpoint before the shutdown");
+    }
+}
