@@ -1,6 +1,6 @@
 //! Decides what a command deletes, and which losses need the operator's consent. `docs/deletions.md` has the rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_proto::agent::OnlyCopy;
 use pgleap_proto::node::Node;
@@ -112,18 +112,23 @@ pub fn may_be_ahead(operation: &Operation) -> bool {
         || operation.is_upgrading() && operation.plan.steps.iter().any(is_unchecked)
 }
 
-/// The seeds that may have streamed from the old cluster, and that cluster's timeline when they began.
+/// The seeds that may have data of the old cluster, and the latest timeline that each is known to have reached.
 pub fn seeds(operation: &Operation) -> Vec<(OnHost<Node>, u32)> {
-    let seed = |step: &PlannedStep| {
-        let Some(Kind::StartStandby(start)) = &step.action.kind else { return None };
-        let at = OnHost { host: step.host.clone(), agent: step.agent.clone(), what: start.node.clone()? };
-        let timeline = match operation.steps.get(&step.id)?.output.as_ref().and_then(|it| it.kind.as_ref()) {
-            Some(output::Kind::Standby(standby)) => standby.timeline,
-            _ => start.timeline,
-        };
-        (step.phase == Phase::Seed).then_some((at, timeline))
-    };
-    operation.touched().filter_map(|(id, _)| seed(operation.plan.step(id)?)).collect()
+    let mut seeds = BTreeMap::new();
+    for (id, record) in operation.touched() {
+        let Some(step) = operation.plan.step(id).filter(|step| step.phase == Phase::Seed) else { continue };
+        let gets_data = matches!(
+            step.action.kind,
+            Some(Kind::SeedByPatroni(_) | Kind::BorrowMember(_) | Kind::CloneNode(_) | Kind::StartStandby(_))
+        );
+        let Some(what) = step.node().filter(|_| gets_data) else { continue };
+        let at = OnHost { host: step.host.clone(), agent: step.agent.clone(), what };
+        let (_, timeline) = seeds.entry(at.what.name.clone()).or_insert((at, operation.plan.old_timeline));
+        if let Some(output::Kind::Standby(standby)) = record.output.as_ref().and_then(|it| it.kind.as_ref()) {
+            *timeline = standby.timeline.max(*timeline);
+        }
+    }
+    seeds.into_values().collect()
 }
 
 /// Whether a seed may have WAL of `timeline` that the old cluster's `primary` lacks.

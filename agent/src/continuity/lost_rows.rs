@@ -10,7 +10,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 
 use super::waldump::{self, Wal};
-use crate::error::{Code, Result, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::sql::{Session, ident};
 use crate::saving::{Data, Rows, Saver};
 
@@ -112,8 +112,13 @@ impl Stopped<'_> {
             (Wal { node: self.node, timeline: self.timeline }, waldump::flush(self.session).await?);
         let start = self.last_kept_commit(&wal, row.get(0), end, row.get::<_, i64>(2).unsigned_abs()).await?;
         let database: u32 = row.get(1);
+        let mut is_understood = true;
         wal.records(start..end, |record| {
-            for ([tablespace, _, file], block) in record.blocks().filter(|([_, of, _], _)| *of == database) {
+            let blocks = record.blocks();
+            is_understood &= blocks.is_some();
+            for ([tablespace, _, file], block) in
+                blocks.into_iter().flatten().filter(|([_, of, _], _)| *of == database)
+            {
                 let Some(xid) = record.xid() else { return };
                 written.first_xid = written
                     .first_xid
@@ -123,6 +128,9 @@ impl Stopped<'_> {
             }
         })
         .await?;
+        if !is_understood {
+            return Err(StepError::new(Code::ProgramFailed, "unrecognized output of pg_waldump"));
+        }
         Ok(written)
     }
 

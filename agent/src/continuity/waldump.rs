@@ -25,7 +25,13 @@ pub(super) struct Wal<'a> {
 
 impl Wal<'_> {
     pub async fn records(&self, range: Range<Lsn>, mut each: impl FnMut(Record<'_>)) -> Result<()> {
-        self.program(range).each_line(|line| each(Record(line))).await
+        // The first line may only say where the first record starts.
+        let line = |line: &str| {
+            if !(line.is_empty() || line.starts_with("first record")) {
+                each(Record(line));
+            }
+        };
+        self.program(range).each_line(line).await
     }
 
     /// The commits of replicated transactions.
@@ -60,17 +66,20 @@ impl Record<'_> {
     }
 
     /// Reads each `blkref #0: rel 1663/5/16384 blk 7`. Only references to other forks than the main one name theirs.
-    pub fn blocks(&self) -> impl Iterator<Item = ([u32; 3], u32)> {
-        self.0.split("blkref #").skip(1).filter_map(|reference| {
-            let mut file = reference
-                .split_once("rel ")?
-                .1
-                .split_once(" blk")?
-                .0
-                .split('/')
-                .map(|part| part.parse().ok());
+    /// `None`: one has an unknown format.
+    pub fn blocks(&self) -> Option<Vec<([u32; 3], u32)>> {
+        let block = |reference: &str| {
+            let file = reference.split_once("rel ")?.1.split_once(" blk")?.0;
+            let mut file = file.split('/').map(|part| part.parse().ok());
             Some(([file.next()??, file.next()??, file.next()??], field(reference, " blk")?))
-        })
+        };
+        field::<u32>(self.0, "tx:")?;
+        self.0
+            .split("blkref #")
+            .skip(1)
+            .filter(|reference| !reference.contains(" fork "))
+            .map(block)
+            .collect()
     }
 
     /// Reads `… desc: COMMIT …; origin: node 1, lsn 0/1A2B3C8, at …`.
@@ -86,4 +95,22 @@ impl Record<'_> {
 
 fn field<T: std::str::FromStr>(text: &str, label: &str) -> Option<T> {
     text.split_once(label)?.1.trim_start().split([',', ' ']).next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_format_is_not_taken_for_a_record_without_blocks() {
+        let blocks =
+            |rest: &str| Record(&format!("rmgr: Heap len (rec/tot): 59/59, tx: 735, desc: X{rest}")).blocks();
+        assert_eq!(blocks(""), Some(Vec::new()));
+        assert_eq!(
+            blocks(", blkref #0: rel 1663/5/16384 fork vm blk 0 FPW, blkref #1: rel 1663/5/16384 blk 7 FPW"),
+            Some(vec![([1663, 5, 16384], 7)])
+        );
+        assert_eq!(blocks(", blkref #0: rel 1663/5/16384 block 7"), None);
+        assert_eq!(Record("rmgr: Heap xid 735").blocks(), None);
+    }
 }

@@ -69,6 +69,7 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
         new_major: cluster.new.version,
+        old_timeline: draft.server.timeline,
         tag: tag.to_owned(),
         traffic: cluster.traffic.clone(),
         guard: Some(cluster.guard.clone()),

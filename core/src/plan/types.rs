@@ -21,6 +21,9 @@ pub struct Plan {
     pub old_major: u32,
     /// Major version after the upgrade.
     pub new_major: u32,
+    /// The old primary's timeline when the plan was made. 0: unknown.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub old_timeline: u32,
     /// The object prefix: the names of everything that pgleap creates inside PostgreSQL start with it
     /// (publications, slots, subscriptions).
     pub tag: String,
@@ -35,6 +38,10 @@ pub struct Plan {
     pub shared_hosts: BTreeSet<String>,
     /// The steps in the order in which they are shown. They run in this order where `after` leaves a choice.
     pub steps: Vec<PlannedStep>,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 impl Plan {

@@ -386,6 +386,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
             tag: String::new(),
             traffic: TrafficSpec::default(),
             guard: None,
+            old_timeline: 0,
             shared_hosts: BTreeSet::new(),
             steps: Vec::new(),
         }),

@@ -70,6 +70,7 @@ pub fn plan(cluster: &str, steps: Vec<PlannedStep>) -> Arc<Plan> {
         tag: "pgleap_aaaaaa".into(),
         traffic: TrafficSpec::default(),
         guard: None,
+        old_timeline: 0,
         shared_hosts: Default::default(),
         steps,
     })

@@ -279,3 +279,21 @@ async fn seed_with_lost_commits_needs_consent() -> Result<()> {
     scenario.fleet.passed();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn seed_that_is_only_cloned_needs_consent_after_a_failover() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let s = &scenario;
+    let seed = &s.leader(Side::New).name;
+    let failpoint = format!("{}@seed.clone_node:{seed}", pgleap_common::failpoint::STEP_FAILPOINTS[3]);
+    s.fleet.hold(seed, &failpoint)?;
+    s.start().await?;
+    s.fleet.held(seed, &failpoint, LIMIT).await?;
+    let before = s.fleet.pgleap_ok(&["cancel", "ledger", "--dry-run"]).await?;
+    ensure!(!before.contains("loss:"), "{before}");
+    s.leader(Side::Old).kill().await?;
+    s.fleet.old.nodes[1].execute("postgres", "SELECT pg_promote()").await?;
+    refused(s, "cancel ledger", "loss:lost-commits").await?;
+    scenario.fleet.passed();
+    Ok(())
+}
