@@ -9,9 +9,11 @@ use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use tokio_postgres::config::SslMode;
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
 
 use super::parameters::Parameters;
 
@@ -58,7 +60,7 @@ pub(super) fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientC
         } else {
             rustls::DEFAULT_VERSIONS
         };
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(versions)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
@@ -67,7 +69,9 @@ pub(super) fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientC
         let key = read::<PrivateKeyDer<'_>>(&parameters.path("sslkey", ".postgresql/postgresql.key"))?
             .pop()
             .ok_or("sslkey has no unencrypted private key")?;
-        builder.with_client_auth_cert(read(&certificate)?, key)?
+        // `with_client_auth_cert` would reject a version 1 certificate.
+        let own = CertifiedKey::new(read(&certificate)?, provider.key_provider.load_private_key(key)?);
+        builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
     } else {
         builder.with_no_client_auth()
     };
@@ -85,6 +89,25 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
     x509_parser::parse_x509_certificate(certificate)
         .map(|(_, parsed)| parsed)
         .map_err(|_| CertificateError::BadEncoding)
+}
+
+/// libpq uses the common name unless there is an alternative name of the host's kind.
+fn has_common_name(certificate: &X509Certificate<'_>, host: &ServerName<'_>) -> bool {
+    let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
+    let is_overridden = alternatives.iter().flat_map(|all| &all.value.general_names).any(|name| {
+        matches!(
+            (name, host),
+            (GeneralName::DNSName(_), ServerName::DnsName(_))
+                | (GeneralName::IPAddress(_), ServerName::IpAddress(_))
+        )
+    });
+    let (host, common) = (host.to_str(), certificate.subject().iter_common_name().next());
+    let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+    let is_match = |name: &str| {
+        name.eq_ignore_ascii_case(&host)
+            || wildcard.is_some_and(|wildcard| name.eq_ignore_ascii_case(&wildcard))
+    };
+    !is_overridden && common.and_then(|name| name.as_str().ok()).is_some_and(is_match)
 }
 
 #[derive(Debug)]
@@ -114,15 +137,11 @@ impl ServerCertVerifier for Verifier {
         } else {
             chain.verify_server_cert(own, others, name, ocsp, now).map(drop)
         };
-        let has_common_name = matches!(parsed.subject_alternative_name(), Ok(None))
-            && parsed.subject().iter_common_name().take(1).any(|common| {
-                common.as_str().is_ok_and(|common| common.eq_ignore_ascii_case(&name.to_str()))
-            });
         match verified {
             // The name is checked last.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.checks_name || has_common_name => {}
+            )) if !self.checks_name || has_common_name(&parsed, name) => {}
             other => other?,
         }
         Ok(ServerCertVerified::assertion())
@@ -134,7 +153,19 @@ impl ServerCertVerifier for Verifier {
         own: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, own, signed, &self.algorithms)
+        let parsed = parse(own)?;
+        if parsed.version() == x509_parser::x509::X509Version::V3 {
+            return crypto::verify_tls12_signature(message, own, signed, &self.algorithms);
+        }
+        let key = &parsed.public_key().subject_public_key.data;
+        let mut candidates = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme)
+            .flat_map(|(_, all)| *all);
+        let is_valid = candidates.any(|one| one.verify_signature(key, message, signed.signature()).is_ok());
+        is_valid.then(HandshakeSignatureValid::assertion).ok_or(CertificateError::BadSignature.into())
     }
 
     /// By the key alone, because rustls cannot read the version 1 certificates that many servers have.

@@ -82,3 +82,48 @@ async fn needs_only_a_login() -> Result<()> {
     base.passed();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepts_the_certificates_that_libpq_accepts() -> Result<()> {
+    let mut base = Base::new()?;
+    base.install(&["pgleap"])?;
+    let home = base.make_dir("home")?.to_string_lossy().into_owned();
+    // Without extensions, `openssl x509` writes version 1.
+    let script = format!(
+        "cd {home}; new='openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'; \
+         $new -x509 -subj '/CN=*.example.com' -addext subjectAltName=IP:192.0.2.1 -keyout ca.key -out ca.crt; \
+         $new -subj /CN=app -keyout v1.key | openssl x509 -req -CA ca.crt -CAkey ca.key -out v1.crt"
+    );
+    base.run("/bin/sh", &["-ec", &script]).await?;
+    let cluster =
+        Cluster::make(&base, ClusterOptions { nodes: vec!["o1".into()], ..ClusterOptions::default() })
+            .await?;
+    let server = cluster.primary();
+    std::fs::write(server.data_dir.join("pg_hba.conf"), "local all all trust\nhostssl all all all cert\n")?;
+    let full = format!("sslmode=verify-full sslrootcert={home}/ca.crt");
+    for (own, options, is_accepted) in [
+        ("v1", "host=localhost".to_owned(), true),
+        ("ca", format!("host=db.example.com {full}"), true),
+        ("ca", format!("host=a.db.example.com {full}"), false),
+    ] {
+        server.stop(&base).await?;
+        let file = server.data_dir.join("postgresql.auto.conf");
+        let settings = format!(
+            "ssl = on\nssl_max_protocol_version = 'TLSv1.2'\nssl_ca_file = '{home}/ca.crt'\nssl_cert_file = '{home}/{own}.crt'\nssl_key_file = '{home}/{own}.key'\n"
+        );
+        std::fs::write(&file, std::fs::read_to_string(&file)? + &settings)?;
+        server.start(&base).await?;
+        let uri = format!(
+            "hostaddr=127.0.0.1 port={} user=app dbname=postgres sslcert={home}/v1.crt sslkey={home}/v1.key {options}",
+            server.port
+        );
+        let psql = base.run(server.bin_dir.join("psql"), &["-Xc", "", &uri]).await;
+        let output = base.command(base.join("bin/pgleap")).args(["check", &uri, "--to", "18"]).output()?;
+        ensure!(
+            [psql.is_ok(), output.status.code() != Some(1)] == [is_accepted; 2],
+            "{options}: {psql:?} {output:?}"
+        );
+    }
+    base.passed();
+    Ok(())
+}
