@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )
         .field_attribute("TakePort.poolers", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .field_attribute("TakePort.rest_port", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
+        .field_attribute("TakePort.old_members", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .boxed("PgBouncer.member")
         .compile_fds(descriptors)?;
     Ok(())

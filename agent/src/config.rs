@@ -1,9 +1,10 @@
 //! The agent's own configuration file.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Result as StepResult, StepError};
 
@@ -109,6 +110,36 @@ pub struct PatroniConfig {
     /// The Patroni that creates a new node as a member of a standby cluster.
     #[serde(default)]
     pub seed: Option<SeedConfig>,
+    /// How this Patroni's member takes over the service, file and scope of the old one.
+    #[serde(default)]
+    pub takeover: Option<TakeoverConfig>,
+}
+
+/// `[patroni.takeover]`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TakeoverConfig {
+    /// The program that removes a cluster's keys from the DCS.
+    pub patronictl: PathBuf,
+    /// Texts in the old member's file, such as its directories, and what they become.
+    pub replace: BTreeMap<String, String>,
+    /// What changes in the files of a backup tool.
+    #[serde(default)]
+    pub option: Vec<IniOption>,
+}
+
+/// One `[[patroni.takeover.option]]`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IniOption {
+    /// An INI file.
+    pub file: PathBuf,
+    /// The name in brackets.
+    pub section: String,
+    /// The option.
+    pub name: String,
+    /// Its value.
+    pub value: String,
 }
 
 /// `[patroni.seed]`: another Patroni, with a configuration that pgleap writes. The agent reaches it with the
@@ -181,6 +212,8 @@ impl PatroniConfig {
         }
         let programs = [("start", &self.start), ("stop", &self.stop)];
         let programs = programs.iter().filter_map(|(key, command)| Some((*key, Path::new(command.first()?))));
+        let programs =
+            programs.chain(self.takeover.iter().map(|own| ("patronictl", own.patronictl.as_path())));
         let mut paths = programs.chain(self.config.iter().map(|path| ("config", path.as_path())));
         if let Some((key, path)) = paths.find(|(_, path)| !path.is_absolute()) {
             return Err(format!(
@@ -234,6 +267,24 @@ pub enum ConfigError {
 }
 
 impl AgentConfig {
+    /// A configuration that allows no changes, for reading files before an agent is installed.
+    pub fn of_host(host: &str) -> AgentConfig {
+        AgentConfig {
+            host: host.to_owned(),
+            listen: ([127, 0, 0, 1], 0).into(),
+            state_dir: PathBuf::new(),
+            tls_dir: PathBuf::new(),
+            roots: Vec::new(),
+            programs: Vec::new(),
+            health_listen: None,
+            agent_check_listen: None,
+            max_saved_size: None,
+            patroni: Vec::new(),
+            hook: Vec::new(),
+            archive: Vec::new(),
+        }
+    }
+
     /// Reads and validates the file.
     pub fn load(path: &Path) -> Result<AgentConfig, ConfigError> {
         let text = std::fs::read_to_string(path)

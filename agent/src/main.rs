@@ -119,6 +119,7 @@ Configuration (unknown keys are rejected):
   start = [\"/usr/bin/systemctl\", \"start\", \"patroni\"]
   stop = [\"/usr/bin/systemctl\", \"stop\", \"patroni\"]
   # [patroni.seed] with template, config, start, stop: a Patroni that creates the new node
+  # [patroni.takeover] with patronictl, replace, option: for takeover in the fleet file
 
 Environment:
   PGLEAP_LAUNCH_SOCKET  path of pgleap-postgres.socket, which starts PostgreSQL in its own service

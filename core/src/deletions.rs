@@ -37,6 +37,8 @@ pub enum Extent {
     Copies,
     /// What a stopped finish has not removed yet. Each remaining step checks that the new cluster runs.
     Remainder,
+    /// Every node, after a finish has removed the means to compare it.
+    Retired,
     /// One standby.
     Standby,
     /// The local writes, or the slots that are their only record.
@@ -81,6 +83,13 @@ pub fn extent(before: &Operation, after: &Operation) -> Extent {
         }
         Status::Cancelling if has_stopped_with(before, Code::SubscriberAhead) => Extent::Cluster,
         Status::Cancelling => Extent::Copies,
+        Status::Finishing if before.status == Status::Finished => {
+            if retired_nodes(after).is_empty() {
+                Extent::Nothing
+            } else {
+                Extent::Retired
+            }
+        }
         Status::Finishing if !before.is_upgrading() => Extent::Remainder,
         Status::Finishing if retired_nodes(after).is_empty() => Extent::LocalWrites,
         Status::Finishing => Extent::Cluster,
@@ -229,7 +238,9 @@ pub fn list(after: &Operation) -> Vec<String> {
             "data directory \"{data_dir}\" of node {name} on host {host}, with its files in tablespaces and in {wal}{condition}"
         )
     };
-    let objects = (after.status != Status::Ready).then(|| {
+    let objects = (after.status == Status::Cancelling
+        || after.status == Status::Finishing && after.to_finish().next().is_some())
+    .then(|| {
         format!(
             "the slots, publications, subscriptions and schemas whose names start with {}",
             after.plan.tag
@@ -261,7 +272,7 @@ pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[Strin
             format!("To copy inserted rows to the publisher, run \"pgleap retry {cluster} --carry\".")
         }
         Ok(LossKind::Uninspected) => {
-            "Make sure that both primaries and their current agents are running.".to_owned()
+            "Unless the operation is finished, make sure that both primaries and their current agents are running.".to_owned()
         }
         Ok(LossKind::Unvalidated) => format!("To search for such rows, run \"pgleap validate {cluster}\"."),
         Ok(LossKind::Redundancy) => "Give the primary a streaming standby first.".to_owned(),

@@ -311,6 +311,7 @@ codes! {
     DatabaseSuspended = 4020,
     HandoverDelayed = 4021,
     ConfigurationsDiffer = 4022,
+    ClientPathBroken = 4023,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::config::AgentConfig;
 use crate::error::{Result, WithContext};
 use crate::fence;
-use crate::patroni::{Daemon, permanent_slot, required_standbys, rest, source};
+use crate::patroni::{Daemon, member_name, permanent_slot, required_standbys, rest, source};
 
 /// Queries Patroni's REST API. An error is part of the facts.
 pub async fn facts(config: &AgentConfig, node: &Node, patroni: &Patroni) -> PatroniFacts {
@@ -35,6 +35,7 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         port: member.port.into(),
         nofailover: member.is_tagged("nofailover"),
     };
+    let name = member_name(&rest, &status, &cluster).await;
     let mode = &dynamic["synchronous_mode"];
     let file = fence::hba_file(node).await?.original()?;
     Ok(PatroniFacts {
@@ -42,8 +43,8 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         diagnostic: None,
         version: status.patroni.version,
         scope: status.patroni.scope,
-        permanent_slot: permanent_slot(&dynamic, &status.patroni.name).unwrap_or_default(),
-        member: status.patroni.name,
+        permanent_slot: permanent_slot(&dynamic, &name).unwrap_or_default(),
+        member: name,
         role: status.role,
         paused: status.pause || cluster.pause,
         members: cluster.members.iter().map(member).collect(),
@@ -54,6 +55,7 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         removal_refused: Some(
             Daemon::of(config, node, patroni)?
                 .check_removable(config)
+                .and_then(|()| Daemon::of(config, node, patroni)?.check_takeover(config))
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default(),

@@ -33,7 +33,7 @@ const RESTART_RETRY_DELAY: Duration = Duration::from_secs(30);
 const BUSY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A file that Patroni writes from its dynamic configuration, and reads if the DCS has no configuration.
 /// The data directory contains the one of the old cluster's Patroni (its `Config._load_cache`).
-const DYNAMIC_CONFIG_CACHE: &str = "patroni.dynamic.json";
+pub(super) const DYNAMIC_CONFIG_CACHE: &str = "patroni.dynamic.json";
 
 /// The Patroni of one node.
 pub struct Daemon<'n> {
@@ -124,7 +124,8 @@ impl<'n> Daemon<'n> {
             self.rest.get("/patroni").await.with_context(|| "could not get Patroni's status")?;
         let cluster: Cluster =
             self.rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
-        let own = cluster.members.into_iter().find(|member| member.name == status.patroni.name);
+        let name = super::member_name(&self.rest, &status, &cluster).await;
+        let own = cluster.members.into_iter().find(|member| member.name == name);
         // A new leader holds the lock a moment before its configuration is in the DCS.
         let config = matches!(self.rest.get::<Value>("/config").await, Ok(Value::Object(_)));
         Ok(own.map(|member| MemberView { member, config }))
@@ -270,7 +271,7 @@ impl<'n> Daemon<'n> {
         Ok(())
     }
 
-    async fn command(&self, cx: &Context, verb: &str, command: &[String]) -> Result<()> {
+    pub(super) async fn command(&self, cx: &Context, verb: &str, command: &[String]) -> Result<()> {
         let Patroni { scope, .. } = &self.patroni;
         let Some((path, arguments)) = command.split_first() else {
             return Err(StepError::new(

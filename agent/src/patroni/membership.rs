@@ -93,7 +93,7 @@ pub async fn check_has_leader(config: &AgentConfig, members: &[Patroni]) -> Resu
         .with_hint("Check it with \"patronictl list\", then retry."))
 }
 
-fn is_primary(status: &Status) -> bool {
+pub(super) fn is_primary(status: &Status) -> bool {
     matches!(status.role.as_str(), "primary" | "master")
 }
 
@@ -107,7 +107,7 @@ impl Daemon<'_> {
         })
     }
 
-    fn disabled_file(&self) -> Result<PathBuf> {
+    pub(super) fn disabled_file(&self) -> Result<PathBuf> {
         Ok(format!("{}.pgleap-disabled", self.file()?.display()).into())
     }
 
@@ -147,6 +147,7 @@ impl Daemon<'_> {
             (check_scope(self.rest(), &self.patroni).await?, || "could not query Patroni");
         let cluster: Cluster = self.rest().get("/cluster").await.with_context(context)?;
         let dynamic: Value = self.rest().get("/config").await.with_context(context)?;
+        let name = super::member_name(self.rest(), &status, &cluster).await;
         let is_strict = required_standbys(&dynamic) > 0;
         let leader: Value = match cluster.members.iter().find(|member| is_strict && member.role == "leader") {
             Some(leader) => {
@@ -157,13 +158,13 @@ impl Daemon<'_> {
         if is_primary(&status) {
             Err(refusal(format!("node {} is the leader of its cluster", self.node.name))
                 .with_hint("Run \"patronictl switchover\", then retry."))
-        } else if let Some(slot) = permanent_slot(&dynamic, &status.patroni.name) {
+        } else if let Some(slot) = permanent_slot(&dynamic, &name) {
             Err(refusal(format!(
                 "permanent slot \"{slot}\" would retain all WAL without node {}",
                 self.node.name
             ))
             .with_hint("Remove it from \"slots\" with \"patronictl edit-config\", then retry."))
-        } else if is_strict && !has_other_standby(&cluster, &leader["replication"], &status.patroni.name) {
+        } else if is_strict && !has_other_standby(&cluster, &leader["replication"], &name) {
             Err(refusal(format!(
                 "with synchronous_mode_strict, cluster {} cannot commit without node {}",
                 self.scope(),
@@ -178,15 +179,21 @@ impl Daemon<'_> {
     /// Stops Patroni and its server. Patroni first hands the role of a synchronous standby over.
     pub async fn shut_down(&self, cx: &Context) -> Result<()> {
         self.stop(cx).await?;
-        // A paused or killed Patroni leaves its server running.
+        self.stop_server().await
+    }
+
+    /// A paused or killed Patroni leaves its server running.
+    pub async fn stop_server(&self) -> Result<()> {
         ctl::manager(&Node { patroni: None, ..self.node.clone() }).stop(StopMode::Fast).await
+    }
+
+    pub(super) fn disable(&self) -> Result<()> {
+        if self.file()?.exists() { rename(self.file()?, &self.disabled_file()?) } else { Ok(()) }
     }
 
     /// Stops the member so that it cannot start again. Before `finish`, one that was promoted in the last moment is restarted.
     pub async fn leave(&self, cx: &Context) -> Result<()> {
-        if self.file()?.exists() {
-            rename(self.file()?, &self.disabled_file()?)?;
-        }
+        self.disable()?;
         self.shut_down(cx).await?;
         let data_dir = Path::new(&self.node.data_dir);
         if !cx.finishing && data_dir.join("PG_VERSION").exists() && !standby::is_configured(data_dir) {
@@ -250,7 +257,7 @@ impl Daemon<'_> {
     }
 }
 
-fn rename(from: &Path, to: &Path) -> Result<()> {
+pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
     durable::rename(from, to).with_context(|| format!("could not rename file \"{}\"", from.display()))
 }
 

@@ -14,6 +14,8 @@ mod membership;
 mod port;
 mod seed;
 mod streams;
+mod takeover;
+pub mod takeover_files;
 mod template;
 mod validator;
 
@@ -33,6 +35,7 @@ pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
 pub use membership::{check_config_dir, check_has_leader, permanent_slot, required_standbys};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
+pub use takeover::Takeover;
 
 /// A problem of a file or of `agent.toml` that has the code of the check that reports it.
 fn complaint(problem: impl Into<String>, hint: impl Into<String>) -> Complaint {
@@ -117,6 +120,21 @@ pub async fn check_scope(rest: &Rest, patroni: &Patroni) -> Result<Status> {
         ));
     }
     Ok(status)
+}
+
+/// The name of the member that has sent this status. Patroni 3.0 omits it, but lists each member with its address.
+pub async fn member_name(rest: &Rest, status: &Status, cluster: &Cluster) -> String {
+    let resolved = async |address: &Address| {
+        Vec::from_iter(tokio::net::lookup_host(address.host_port()).await.into_iter().flatten())
+    };
+    for member in cluster.members.iter().filter(|_| status.patroni.name.is_empty()) {
+        let Ok(listed) = member.api_url.parse() else { continue };
+        let (own, listed) = (resolved(rest.address()).await, resolved(&listed).await);
+        if own.iter().any(|address| listed.contains(address)) {
+            return member.name.clone();
+        }
+    }
+    status.patroni.name.clone()
 }
 
 /// Waits until every reachable member has run a complete cycle of its HA loop. After that, no member uses the

@@ -1,12 +1,16 @@
 //! Changes the ports of a member in Patroni's configuration file.
 
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use pgleap_common::patroni::{Config, PATCH, POST};
+use futures::future::join_all;
+use pgleap_common::patroni::{Cluster, Config, Member, POST};
+use pgleap_proto::node::Patroni;
 use serde_json::json;
 
 use super::Daemon;
 use super::validator::port;
+use crate::config::AgentConfig;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::host::durable;
@@ -14,6 +18,20 @@ use crate::pg::sql;
 use crate::wait::Wait;
 
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const BIND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A REST port between two Patronis. A load balancer's check waits there, instead of failing several times in a row.
+pub(super) struct HeldPort(TcpListener);
+
+impl HeldPort {
+    /// Frees the port, and returns the waiting checks. They fail when they are dropped.
+    fn release(self) -> Vec<TcpStream> {
+        self.0
+            .set_nonblocking(true)
+            .map_or(Vec::new(), |()| self.0.incoming().map_while(std::io::Result::ok).collect())
+    }
+}
 
 impl Daemon<'_> {
     /// Has the server use this port from its next restart on.
@@ -31,12 +49,38 @@ impl Daemon<'_> {
         super::check_scope(self.rest(), &self.patroni).await?;
         // Without the right to reload, the port would stay closed.
         self.wake().await?;
-        let [from, to] = [self, old].map(|daemon| daemon.rest().address().port);
+        self.edit_rest_port(moved)?;
+        old.disable()?;
+        let held = old.stop_and_hold(cx).await?;
+        self.move_rest_port(moved, held).await
+    }
+
+    /// Moves the REST API to a port that is free or `held`, where it is `moved`.
+    pub(super) async fn move_rest_port(&self, moved: &Daemon<'_>, held: Option<HeldPort>) -> Result<()> {
+        self.edit_rest_port(moved)?;
+        let _checks = held.map(HeldPort::release);
+        self.reload(|| async { moved.is_running().await.unwrap_or(false) }).await
+    }
+
+    fn edit_rest_port(&self, moved: &Daemon<'_>) -> Result<()> {
+        let [from, to] = [self, moved].map(|daemon| daemon.rest().address().port);
         self.edit("restapi", (from.into(), to.into()), |file| {
             file.rest.as_ref().is_some_and(|rest| rest.port == to)
-        })?;
-        old.leave(cx).await?;
-        self.reload(|| async { moved.is_running().await.unwrap_or(false) }).await
+        })
+    }
+
+    /// Stops Patroni, and holds the port of its REST API from the moment that it is free.
+    pub(super) async fn stop_and_hold(&self, cx: &Context) -> Result<Option<HeldPort>> {
+        let (mut stop, mut held) = (std::pin::pin!(self.command(cx, "stop", &self.own.stop)), None);
+        loop {
+            let ended = tokio::time::timeout(BIND_INTERVAL, &mut stop).await.ok().transpose()?;
+            held = held.or_else(|| TcpListener::bind(self.rest().address().host_port()).ok().map(HeldPort));
+            match (ended, &held) {
+                (None, _) => {}
+                (Some(()), Some(_)) => return Ok(held),
+                (Some(()), None) => return self.stop(cx).await.map(|()| None),
+            }
+        }
     }
 
     fn edit(&self, section: &str, (from, to): (u32, u32), is_right: impl Fn(&Config) -> bool) -> Result<()> {
@@ -57,9 +101,18 @@ impl Daemon<'_> {
     }
 
     /// Starts a cycle of the HA loop, with a patch that changes nothing.
-    async fn wake(&self) -> Result<()> {
-        let sent = self.rest().change(PATCH, "/config", &json!({"pgleap_none": null})).await;
-        sent.map(drop).with_context(|| "could not send a request to Patroni")
+    pub(super) async fn wake(&self) -> Result<()> {
+        self.patch(&json!({"pgleap_none": null})).await
+    }
+
+    /// The same on all members that allow it. The others notice a change within `loop_wait`.
+    pub async fn wake_all(&self, config: &AgentConfig) {
+        let cluster: Cluster = self.rest().get("/cluster").await.unwrap_or_default();
+        let wake = |member: Member| async move {
+            let address = Patroni { scope: self.scope().to_owned(), rest: member.api_url };
+            Daemon::of(config, self.node, &address)?.wake().await
+        };
+        let _ = tokio::time::timeout(WAKE_TIMEOUT, join_all(cluster.members.into_iter().map(wake))).await;
     }
 
     async fn reload<F: Future<Output = bool>>(&self, is_applied: impl Fn() -> F) -> Result<()> {
@@ -78,7 +131,7 @@ impl Daemon<'_> {
     }
 }
 
-fn with_port(text: &str, from: u32, to: u32) -> String {
+pub(super) fn with_port(text: &str, from: u32, to: u32) -> String {
     let change = |line: &str| {
         let (before, after) = line.split_once(&format!(":{from}"))?;
         let is_address =

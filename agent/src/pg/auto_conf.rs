@@ -25,7 +25,7 @@ pub fn edit_file(path: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
         .with_context(|| format!("could not write file \"{}\"", path.display()))
 }
 
-fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
+pub(crate) fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
     let mut lines: Vec<String> = old
         .lines()
         .filter(|line| !changes.iter().any(|(name, _)| name_of(line) == *name))
@@ -40,7 +40,7 @@ fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn name_of(line: &str) -> String {
+pub(crate) fn name_of(line: &str) -> String {
     line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default().to_ascii_lowercase()
 }
 

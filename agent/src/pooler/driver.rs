@@ -174,6 +174,11 @@ pub trait Driver: Send + std::fmt::Debug {
         Err(StepError::unspecified("this kind of pooler does not report waiting clients"))
     }
 
+    /// Fails if a new client would not reach `ends.from`. Changes nothing.
+    async fn check_client_path(&mut self, _ends: &Ends) -> Result<()> {
+        Err(StepError::unspecified("this kind of pooler cannot be checked"))
+    }
+
     /// The counters of the entries that point to `ends.from`. Changes nothing.
     async fn stats(&mut self, _ends: &Ends) -> Result<PoolerStatsReply> {
         Err(StepError::unspecified("this kind of pooler does not report statistics"))

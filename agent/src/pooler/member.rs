@@ -1,7 +1,9 @@
 //! Poolers that belong to a member of the old cluster. A load balancer chooses among them by that member's role, so each
 //! leads to a new node with the same role. Only a switchover moves them between the clusters.
 
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -11,8 +13,8 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::driver::{Ends, Pause, SessionPools, of};
-use super::{Absent, ExcludedEntries, Key, Poolers};
+use super::driver::{Ends, of};
+use super::{Key, Poolers, restart};
 use crate::config::AgentConfig;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
@@ -24,12 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than the time that it needs to stop sending writers to a former leader.
 pub const FALL_TIME: Duration = Duration::from_secs(15);
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a restart waits for open transactions, and how long clients may then wait for it.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
-const RESTART_HOLD: Duration = Duration::from_secs(100);
 
 /// Keeps a step from changing the files during a move.
-static MOVING: Mutex<()> = Mutex::const_new(());
+pub(super) static MOVING: Mutex<()> = Mutex::const_new(());
+static FAILURES: std::sync::Mutex<BTreeMap<Key, String>> = std::sync::Mutex::new(BTreeMap::new());
 
 impl Record for Pooler {
     const DIRECTORY: &'static str = "member-poolers";
@@ -56,13 +56,23 @@ fn target<'a>(member: &'a Member, has_writers: bool, new: &[Value]) -> Option<&'
     if has_writers {
         return Some(primary);
     }
-    let streams = |name: &Value| {
+    let streams = |name: &Value, node: &Node| {
+        // Patroni 3.0 does not report the name.
+        let is_own = |sender: &Value| {
+            if name.is_null() {
+                sender["client_addr"] == node.address || node.address.parse::<IpAddr>().is_err()
+            } else {
+                sender["application_name"] == *name
+            }
+        };
         let mut senders = status["replication"].as_array().into_iter().flatten();
-        senders.any(|sender| sender["application_name"] == *name && sender["state"] == "streaming")
+        senders.any(|sender| is_own(sender) && sender["state"] == "streaming")
     };
     Some(for_reads(member, primary, |node| {
         running().any(|(other, status)| {
-            other == node && status["tags"]["noloadbalance"] != true && streams(&status["patroni"]["name"])
+            other == node
+                && status["tags"]["noloadbalance"] != true
+                && streams(&status["patroni"]["name"], node)
         })
     }))
 }
@@ -78,19 +88,33 @@ async fn status(config: &AgentConfig, node: &Node) -> Value {
 
 /// Follows the failovers of both clusters, also while no coordinator runs.
 pub(super) async fn follow(poolers: Weak<Poolers>) {
-    let mut last_logged = Vec::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(poolers) = poolers.upgrade() else { return };
-        let rounds =
-            records::list::<Pooler>(&poolers.config.state_dir).into_iter().map(|key| round(&poolers, key));
-        let problems =
-            Vec::from_iter(join_all(rounds).await.into_iter().filter_map(|it| Some(it.err()?.to_string())));
-        for reason in problems.iter().filter(|problem| !last_logged.contains(*problem)) {
+        let keys = records::list::<Pooler>(&poolers.config.state_dir);
+        let results = join_all(keys.iter().map(|key| round(&poolers, key.clone()))).await;
+        let pauses = (Key::default(), restart::end_abandoned_pauses(&poolers.config).await);
+        let failed = keys.into_iter().zip(results).chain([pauses]);
+        let failed =
+            BTreeMap::from_iter(failed.filter_map(|(key, result)| Some((key, result.err()?.to_string()))));
+        let mut known = FAILURES.lock().unwrap_or_else(PoisonError::into_inner);
+        for (_, reason) in failed.iter().filter(|(key, reason)| known.get(key) != Some(reason)) {
             tracing::warn!(reason, "could not point a member's pooler to the node with its role");
         }
-        last_logged = problems;
+        *known = failed;
     }
+}
+
+/// Fails if the pooler could not follow the roles in the last round.
+pub fn check(operation: &str, pooler: &Pooler) -> Result<()> {
+    let failures = FAILURES.lock().unwrap_or_else(PoisonError::into_inner);
+    failures.get(&(operation.to_owned(), pooler.name.clone())).map_or(Ok(()), |reason| {
+        Err(StepError::new(
+            Code::ClientPathBroken,
+            format!("pooler {} does not follow failovers: {reason}", pooler.name),
+        )
+        .with_hint("Fix the cause. The agent keeps trying."))
+    })
 }
 
 async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
@@ -109,7 +133,8 @@ async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
         slot.lock().await.writers_until = Some(Instant::now() + FALL_TIME);
     }
     let has_writers = slot.lock().await.writers_until > Some(Instant::now());
-    let Some(node) = target(member, has_writers, &new) else { return Ok(()) };
+    let node = target(member, has_writers, &new)
+        .ok_or_else(|| StepError::unspecified("no Patroni of the new cluster reports a running primary"))?;
     let ends = Ends::between(node, node);
     if !driver.is_configured_for(&ends)? && slot.lock().await.is_loaded {
         return Ok(());
@@ -146,79 +171,6 @@ pub async fn end(cx: &Context, pooler: &Pooler) -> Result<()> {
         .map_or(Ok(()), |_| records::remove::<Pooler>(&cx.config.state_dir, &cx.operation, &pooler.name))
 }
 
-/// The poolers on the host of a new node that takes its neighbor's place.
-pub struct Neighbors<'a> {
-    pub cx: &'a Context,
-    pub poolers: &'a [Pooler],
-    pub node: &'a Node,
-}
-
-impl Neighbors<'_> {
-    /// Points them to this node from any new one, and resumes them.
-    pub async fn point(&self, to: &Node) -> Result<()> {
-        let Neighbors { cx, .. } = self;
-        for pooler in self.poolers {
-            end(cx, pooler).await?;
-            let paused = records::load::<Paused>(&cx.config.state_dir, &cx.operation, &pooler.name)?
-                .unwrap_or_default();
-            let resumed = of(&cx.config, &cx.operation, pooler)?
-                .resume(&Ends::between(self.node, to), &paused.0)
-                .await?;
-            if resumed.absent == Some(Absent::Silent) {
-                let message = format!("the admin console of pooler {} does not respond", pooler.name);
-                return Err(StepError::new(Code::RoutingNotRestored, message)
-                    .with_hint("Restart the pooler, then retry."));
-            }
-            records::remove::<Paused>(&cx.config.state_dir, &cx.operation, &pooler.name)?;
-        }
-        Ok(())
-    }
-
-    /// Holds their clients until [`Neighbors::point`]. The restart aborts the transactions that are still open then.
-    pub async fn pause(&self, to: &Node) {
-        let (cx, ends) = (self.cx, &Ends { drain: Some(ACQUIRE_TIMEOUT), ..Ends::between(self.node, to) });
-        let pause = |pooler| async move {
-            let mut driver = of(&cx.config, &cx.operation, pooler)?;
-            let paused = Paused(driver.arm(ends, SessionPools::Close).await?.aliases);
-            records::save(&cx.config.state_dir, &cx.operation, &pooler.name, &paused)?;
-            driver.prepare_pause(&paused.0, RESTART_HOLD).await?;
-            match driver.pause(ends, &paused.0, ACQUIRE_TIMEOUT).await? {
-                Pause::Acquired => Ok(()),
-                Pause::Busy { reason, .. } => Err(StepError::unspecified(reason)),
-            }
-        };
-        for error in join_all(self.poolers.iter().map(pause)).await.into_iter().filter_map(Result::err) {
-            cx.report.log("pgleap", format!("restarting without a pause: {error}"));
-        }
-    }
-
-    /// Whether [`Neighbors::release`] is done.
-    pub fn are_released(&self) -> bool {
-        let record = |pooler: &Pooler| {
-            ExcludedEntries::load(&self.cx.config.state_dir, &self.cx.operation, &pooler.name)
-        };
-        self.poolers.iter().all(|pooler| matches!(record(pooler), Ok(None)))
-    }
-
-    /// Restores their settings once clients have their servers again, and removes the copies of their files.
-    pub async fn release(&self) -> Result<()> {
-        for pooler in self.poolers {
-            sleep(super::RESTORE_DELAY).await;
-            of(&self.cx.config, &self.cx.operation, pooler)?.forget().await?;
-            ExcludedEntries::remove(&self.cx.config.state_dir, &self.cx.operation, &pooler.name)?;
-        }
-        Ok(())
-    }
-}
-
-/// The databases that are paused for a restart. PgBouncer does not list all of them.
-#[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Paused(Vec<String>);
-
-impl Record for Paused {
-    const DIRECTORY: &'static str = "restart-pauses";
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -228,7 +180,12 @@ mod tests {
     #[test]
     fn pooler_leads_to_a_node_with_the_role_of_its_member() {
         let node = |name: &str| Node { name: name.into(), host: name.into(), ..Node::default() };
-        let member = Member { old: Some(node("b")), new: ["a", "b", "c"].map(node).into(), position: 1 };
+        let member = Member {
+            old: Some(node("b")),
+            new: ["a", "b", "c"].map(node).into(),
+            position: 1,
+            ..Member::default()
+        };
         let standby = |name: &str| json!({"role": "replica", "state": "running", "patroni": {"name": name}});
         let primary = |timeline: u32, standbys: &str| {
             let senders = Vec::from_iter(

@@ -7,6 +7,7 @@
 //! | `console.rs`, `endpoint.rs`, `config_file.rs`, `one_file.rs`, `named_servers.rs` | what several kinds need |
 //! | `hold.rs` | ends a pause that no coordinator has ended in time |
 //! | `member.rs` | keeps the pooler of a member at a node with the same role |
+//! | `restart.rs` | holds a member's clients while its server changes its port |
 //! | `state.rs` | records that outlive the agent |
 //! | `waited.rs` | how long clients waited |
 //!
@@ -26,6 +27,7 @@ mod one_file;
 mod pgbouncer;
 mod pgcat;
 mod pgdog;
+pub(crate) mod restart;
 mod state;
 mod waited;
 
@@ -51,6 +53,7 @@ use crate::error::{Code, Result, StepError, WithCode, WithContext};
 use crate::state::fencing_tokens::FencingToken;
 
 pub(crate) use self::driver::{Absent, Driver, Ends, SessionPools, of};
+pub use self::pgbouncer::installed::Installed;
 pub(crate) use self::state::{ExcludedEntries, PauseLease};
 
 /// The operation and the name of the pooler.

@@ -102,9 +102,14 @@ impl Agent for AgentService {
                 required(&request.old_primary, "old_primary")?,
                 required(&request.new_primary, "new_primary")?,
             );
-            crate::pooler::of(&self.host.config, "", pooler)?
-                .stats(&Ends::toward(request.subscriber(), pooler, old, new))
-                .await
+            let (operation, ends) =
+                (&request.checked_operation, Ends::toward(request.subscriber(), pooler, old, new));
+            let mut driver = crate::pooler::of(&self.host.config, operation, pooler)?;
+            if operation.is_empty() {
+                return driver.stats(&ends).await;
+            }
+            driver.check_client_path(&ends).await?;
+            crate::pooler::member::check(operation, pooler).map(|()| PoolerStatsReply::default())
         };
         stats.await.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }

@@ -60,6 +60,9 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::TakePort(params) if params.rest_port => {
             Box::new(retire::take_rest_port::TakeRestPortStep(params))
         }
+        Kind::TakePort(params) if !params.old_members.is_empty() => {
+            Box::new(retire::take_service::TakeServiceStep(params))
+        }
         Kind::TakePort(params) => Box::new(retire::take_port::TakePortStep(params)),
         Kind::CheckConversion(params) => Box::new(copy::CheckConversionStep(params)),
         Kind::InitCopy(params) => Box::new(copy::InitCopyStep(params)),

@@ -109,6 +109,16 @@ fn debian_start(node: &Node) -> Option<PathBuf> {
     is_one.then(|| directory.join("start.conf"))
 }
 
+/// The name of the cluster for Debian's tools, if they know it.
+pub fn debian_name(node: &Node) -> Option<&str> {
+    debian_start(node).and(directory(node).file_name()?.to_str())
+}
+
+/// The text of a file without the line that lets a cancel remove it.
+pub fn without_header(text: &str) -> &str {
+    text.strip_prefix(HEADER).and_then(|rest| rest.split_once('\n')).map_or(text, |(_, rest)| rest)
+}
+
 /// Leaves the configuration to the operator at the end of an operation. Debian's units start the cluster at
 /// boot from now on, unless a Patroni runs it or `start.conf` was edited.
 pub fn start_at_boot(cx: &Context, node: &Node) -> Result<()> {

@@ -18,6 +18,7 @@ pub mod moved;
 pub mod new_dir;
 pub mod node_settings;
 pub mod old_control;
+pub mod old_layout;
 pub mod pg_upgrade;
 pub mod restore_errors;
 pub mod sample_rows;

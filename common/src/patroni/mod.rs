@@ -15,5 +15,7 @@ pub use config::{Config, ConfigError, Ctl, STORES, document};
 pub const PATCH: hyper::Method = hyper::Method::PATCH;
 /// The method that triggers an action.
 pub const POST: hyper::Method = hyper::Method::POST;
+/// Replaces the dynamic configuration.
+pub const PUT: hyper::Method = hyper::Method::PUT;
 
 pub use rest::{Access, Rest, RestError};

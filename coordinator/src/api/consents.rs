@@ -88,7 +88,7 @@ fn direct_clients_blocker(
     let error = Diagnostic::new(Code::DirectClients, message)
         .with_detail(format!("The primary of the {from} cluster will reject their connections."))
         .with_hint(format!(
-            "Declare their pooler or a hook in the fleet file and start the operation again, or point them to \
+            "Declare their pooler or a hook in the fleet file and apply it, or point them to \
              {address} yourself."
         ));
     Some(blocker(error, Some(DIRECT_CLIENTS), items))

@@ -40,7 +40,7 @@ impl Api {
         let found = find(&state, subject(&request))?;
         let operation = found.id.clone();
         let command = match request.command {
-            Some(Requested::Finish(finish)) => finish_command(operation, &finish),
+            Some(Requested::Finish(finish)) => finish_command(&state, operation, &finish),
             Some(Requested::Convert(convert)) => Command::ConvertMember { operation, node: convert.node },
             Some(Requested::Cancel(_)) | None => Command::Cancel { operation },
         };
@@ -114,6 +114,12 @@ impl Api {
         let extent = deletions::extent(operation, after);
         let mut losses = match extent {
             Extent::Nothing => return Vec::new(),
+            Extent::Retired => {
+                return vec![uninspected(
+                    &subscriber.what.name,
+                    "the clusters can only be compared until the first finish",
+                )];
+            }
             Extent::Remainder => return self.writes_since_command(operation, topology).await,
             Extent::Copies if operation.is_upgrading() => self.seeds_ahead(operation, topology).await,
             Extent::Copies => self.writes_since_command(operation, topology).await,

@@ -50,8 +50,7 @@ impl Api {
         accepted: &[String],
         take_port: bool,
     ) -> Result<(), Diagnostic> {
-        let has_members =
-            operation.traffic.writer == Side::New && operation.plan.member_poolers().next().is_some();
+        let has_members = operation.traffic.writer == Side::New && operation.plan.replaces_members();
         if has_members && take_port {
             Box::pin(self.check_replaceable(operation)).await?;
         }
@@ -72,7 +71,7 @@ impl Api {
             neighbors::foreign_servers(&known.foreign_servers, &nodes, &kept.what),
         ]);
         found.extend((has_members && !take_port).then(|| {
-            "the members' poolers, which would no longer follow a failover; on shared hosts, add --take-port".to_owned()
+            "the clients of the old Patroni members, which would no longer follow a failover; on shared hosts, add --take-port".to_owned()
         }));
         // In any other state, a primary is known to be lost.
         let primary = all.iter().filter(|(at, _)| at.what.name == topology.leader(retired).what.name);
@@ -91,18 +90,29 @@ impl Api {
 
     /// Refuses unless the agents can stop the old cluster's Patroni, and change the files of both.
     async fn check_replaceable(&self, operation: &Operation) -> Result<(), Diagnostic> {
-        for (_, at) in operation.plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default() {
+        for (side, at) in operation.plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default()
+        {
             let query =
                 NodeQuery { node: Some(at.what.clone()), without_contents: true, ..NodeQuery::default() };
             let request = InspectRequest { nodes: vec![query], ..InspectRequest::default() };
-            // The step of a member that is down makes the same check before it changes anything.
-            let reply = self.inspect_host(&at, request, false, FINISH_TIMEOUT).await.unwrap_or_default();
-            let refused = reply.nodes.into_iter().find_map(|node| node.patroni?.removal_refused);
+            if operation.abandoned.contains(&at.host) {
+                continue;
+            }
+            let refused = match self.inspect_host(&at, request, true, FINISH_TIMEOUT).await {
+                Err(error) => Some(error),
+                Ok(reply) => match reply.nodes.into_iter().find_map(|node| node.patroni?.removal_refused) {
+                    // The step of an old member that is down makes the same check before it changes anything.
+                    None if side == Side::New => {
+                        Some(format!("node {} or its Patroni is down", at.what.name))
+                    }
+                    known => known,
+                },
+            };
             if let Some(reason) = refused.filter(|reason| !reason.is_empty()) {
                 let message = format!("cannot take over the ports on host {}: {reason}", at.host);
                 return Err(Diagnostic::new(Code::PatroniCommandMissing, message)
                     .with_detail(UNCHANGED)
-                    .with_hint("Let each agent control both Patroni services; see docs/clients.md."));
+                    .with_hint("Start what is down, or abandon the host. Each agent must control both Patroni services; see docs/clients.md."));
             }
         }
         Ok(())

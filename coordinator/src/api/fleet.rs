@@ -9,8 +9,8 @@ use pgleap_proto::agent::HelloRequest;
 use pgleap_proto::fleet::{AgentStatus, ApplyFleetReply, ApplyFleetRequest, ShowFleetReply};
 use tonic::Status;
 
-use super::Api;
 use super::error::{given, invalid, refused, reused};
+use super::{Api, routes};
 use crate::explain::{explain_status, no_response};
 use pgleap_core::fleet::{FleetSpec, diff, parse, parse_new};
 use pgleap_core::state::{Command, Reply};
@@ -29,16 +29,31 @@ impl Api {
         let state = self.raft.read().await.map_err(refused)?.state;
         let before = match &state.fleet {
             None => FleetSpec::default(),
-            // The file is already active, so a repeated request does no harm.
-            Some(fleet) if *fleet.toml == *toml => {
-                return Ok(ApplyFleetReply { generation: fleet.generation, changes: Vec::new() });
-            }
             // A file of an older pgleap that this one cannot read counts as empty: everything in the new one
             // is new.
             Some(fleet) => parse(&fleet.toml, "the active fleet file").unwrap_or_default(),
         };
+        let changes = Vec::from_iter(
+            state.active().map(|operation| (operation, routes::change(operation, &before, &spec))),
+        );
+        let mut changed = Vec::new();
+        // Otherwise the log refuses the file.
+        if changes
+            .iter()
+            .all(|(operation, change)| change.is_some() || !before.touches(&spec, &operation.plan.cluster))
+        {
+            for (operation, change) in changes {
+                let Some(change) = change else { continue };
+                Box::pin(self.change_routes(peer, operation, change)).await?;
+                changed.push(&operation.plan.cluster);
+            }
+        }
+        // The file is already active, so a repeated request does no harm.
+        if let Some(fleet) = state.fleet.as_ref().filter(|fleet| *fleet.toml == *toml) {
+            return Ok(ApplyFleetReply { generation: fleet.generation, changes: Vec::new() });
+        }
         let names = spec.clusters.iter().map(|cluster| cluster.name.clone());
-        let keeps = names.filter(|name| !before.touches(&spec, name)).collect();
+        let keeps = names.filter(|name| !before.touches(&spec, name) || changed.contains(&name)).collect();
         let generation = state.generation() + 1;
         let policy = spec.policy(Timestamp::now());
         let command = Command::ApplyFleet { toml, generation, keeps, policy };

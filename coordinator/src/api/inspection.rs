@@ -8,7 +8,7 @@ use pgleap_core::format::blocker_lines;
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
 use pgleap_proto::agent::{InspectRequest, NodeQuery, OnlyCopy, ServerFacts};
-use pgleap_proto::fleet::{Blocker, Reminder};
+use pgleap_proto::fleet::{Blocker, FollowerProblem, Reminder};
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
@@ -38,6 +38,8 @@ pub(super) struct Inspection {
     pub neighbors: Option<Neighbors>,
     /// Empty in the inspection for a switchover.
     pub only_copies: Vec<OnlyCopy>,
+    /// Likewise.
+    pub client_path: Vec<FollowerProblem>,
     /// When it completed.
     pub at: Instant,
 }
@@ -93,12 +95,14 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let (inspection, left_behind, saved) = tokio::join!(
+            let (inspection, left_behind, saved, client_path) = tokio::join!(
                 api.inspect_primaries(&operation, &topology, None),
                 Box::pin(api.left_behind(&operation)),
-                Box::pin(api.saved(&operation, false))
+                Box::pin(api.saved(&operation, false)),
+                Box::pin(api.client_path(&operation, &topology))
             );
-            let mut inspection = Inspection { only_copies: [left_behind, saved].concat(), ..inspection };
+            let mut inspection =
+                Inspection { only_copies: [left_behind, saved].concat(), client_path, ..inspection };
             sender.send_modify(|cached| {
                 inspection.reminders = inspection.reminders.take().or_else(|| cached.take()?.reminders);
                 *cached = Some(inspection);
@@ -153,6 +157,7 @@ impl Api {
                 reminders,
                 neighbors: source.neighbors,
                 only_copies: Vec::new(),
+                client_path: Vec::new(),
                 at: Instant::now(),
             })
         };
@@ -161,6 +166,7 @@ impl Api {
             reminders: None,
             neighbors: None,
             only_copies: Vec::new(),
+            client_path: Vec::new(),
             at: Instant::now(),
         })
     }

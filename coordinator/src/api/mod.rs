@@ -31,6 +31,7 @@ mod poolers;
 mod propose;
 mod recent;
 mod rollout;
+mod routes;
 mod start;
 mod statements;
 mod status;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::{Operation, Side, Status};
+use pgleap_proto::node::Node;
 
 /// Returns which cluster serves clients, and the remaining manual tasks. Both are empty before the operation ends.
 pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
@@ -24,8 +25,10 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
             (text, left.into_iter().collect())
         }
         (Status::Finished, Side::New) => {
+            let is_taken = operation.traffic.finish.as_ref().is_some_and(|order| !order.takeover.is_none());
+            let end = if is_taken { "stopped" } else { "permanently fenced" };
             let text = format!(
-                "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is permanently fenced",
+                "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is {end}",
                 topology.as_ref().map(|topology| new_names(operation, topology)).unwrap_or_default()
             );
             let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
@@ -51,6 +54,9 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
 fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Vec<String> {
     let Some(topology) = topology else { return Vec::new() };
     let new = new_names(operation, topology);
+    if operation.replaces_members() && operation.plan.takes_service() {
+        return after_takeover(operation, &topology.new.what);
+    }
     let mut left = vec![
         "backups and WAL archive: set them up for the new cluster (never use the archive of the old one)"
             .to_owned(),
@@ -88,7 +94,44 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
         );
     }
     left.push(servers(operation, &names(topology, Side::Old), "old"));
+    left.extend(old_data(operation));
+    let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
+    if !has_port
+        && operation.plan.is_on_same_hosts()
+        && topology.poolers.len() + topology.balancers.len() == 0
+    {
+        left.push(format!(
+            "port: clients need {} until \"pgleap finish {} --take-port\"",
+            leader.port, operation.plan.cluster
+        ));
+    }
     left
+}
+
+/// The manual tasks if the new cluster has the old Patroni's service.
+fn after_takeover(operation: &Operation, node: &Node) -> Vec<String> {
+    let Node { major, data_dir, bin_dir, config_file, .. } = node;
+    let config_dir = config_file.rsplit_once('/').map_or(data_dir.as_str(), |(directory, _)| directory);
+    let variables = format!(
+        "configuration management: set version {major}, data_dir {data_dir}, config_dir {config_dir} and bin_dir {bin_dir}, \
+         and with pgBackRest, the pg1-path, repo1-path and spool-path that its configuration has now"
+    );
+    let hosts = operation
+        .abandoned
+        .iter()
+        .map(|host| format!("host {host}: if it returns, set it up as a new member"));
+    [variables].into_iter().chain(hosts).chain(old_data(operation)).collect()
+}
+
+/// The seeds share their files with the new nodes, and keep the space of dropped tables.
+fn old_data(operation: &Operation) -> Option<String> {
+    let is_removed = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.remove_old);
+    (operation.plan.is_on_same_hosts() && !is_removed).then(|| {
+        format!(
+            "disk space: \"pgleap finish {} --remove-old\" deletes the old data and the seeds",
+            operation.plan.cluster
+        )
+    })
 }
 
 /// What to do so that the poolers follow the new cluster's failovers.

@@ -49,6 +49,7 @@ struct Readiness {
     deferred_checks: Vec<String>,
     reminders: Vec<Reminder>,
     only_copies: Vec<OnlyCopy>,
+    client_path: Vec<pgleap_proto::fleet::FollowerProblem>,
     schema_age: Option<Duration>,
     inspection_age: Option<Duration>,
 }
@@ -96,8 +97,15 @@ impl Api {
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
         let operations = selected.iter().zip(details).map(|(operation, (lag, readiness, apply_rates))| {
-            let Readiness { blockers, deferred_checks, reminders, only_copies, schema_age, inspection_age } =
-                readiness;
+            let Readiness {
+                blockers,
+                deferred_checks,
+                reminders,
+                only_copies,
+                client_path,
+                schema_age,
+                inspection_age,
+            } = readiness;
             let mut status = OperationStatus {
                 apply_rates,
                 blockers,
@@ -123,6 +131,7 @@ impl Api {
             status.databases = super::databases::present(operation);
             failover_status::add(&mut status, operation, &traffic);
             let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
+            super::poolers::add_client_path(&mut status, client_path);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
             status.idle &= !is_pending;
@@ -169,6 +178,7 @@ impl Api {
             schema_age: self.schema_comparison_age(operation),
             inspection_age: inspection.as_ref().map(|inspection| inspection.at.elapsed()),
             only_copies: inspection.iter().flat_map(|inspection| inspection.only_copies.clone()).collect(),
+            client_path: inspection.iter().flat_map(|inspection| inspection.client_path.clone()).collect(),
             reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),
         }
     }
@@ -410,11 +420,7 @@ pub(super) fn next(operation: &Operation) -> String {
         }
         Lifecycle::Ready => {
             let plan = &operation.plan;
-            let option = if plan.member_poolers().next().is_some() && plan.is_on_same_hosts() {
-                " --take-port"
-            } else {
-                ""
-            };
+            let option = if plan.replaces_members() && plan.is_on_same_hosts() { " --take-port" } else { "" };
             format!(
                 "pgleap finish {cluster}{option}   (or roll back to the old cluster: pgleap reverse {cluster})"
             )

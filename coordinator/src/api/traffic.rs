@@ -205,7 +205,7 @@ impl Api {
                 }
             }
         }
-        let command = |operation| finish_command(operation, &request);
+        let command = |operation| finish_command(&state, operation, &request);
         Ok(FinishReply {
             operation: self
                 .propose_accepting(peer, Target::Operation(name), (request_id, accept), command)
@@ -214,12 +214,18 @@ impl Api {
     }
 }
 
-pub(super) fn finish_command(operation: String, request: &FinishRequest) -> Command {
+pub(super) fn finish_command(
+    state: &pgleap_core::state::State,
+    operation: String,
+    request: &FinishRequest,
+) -> Command {
     let &FinishRequest { decommission, take_port, remove_old, .. } = request;
+    let is_late = (take_port || remove_old)
+        && state.operations.get(&operation).is_some_and(|found| found.status == Lifecycle::Finished);
     Command::Finish {
         operation,
         decommission,
-        takeover: pgleap_core::state::Takeover { take_port, remove_old },
+        takeover: pgleap_core::state::Takeover { take_port, remove_old, is_late },
     }
 }
 

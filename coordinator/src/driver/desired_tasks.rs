@@ -73,9 +73,11 @@ pub(super) fn desired_tasks(
             desired_tasks.jobs.extend(operation.plan.changes_databases().then_some(TaskKind::WatchDatabases));
             let topology = operation.plan.traffic_topology();
             desired_tasks.jobs.extend(topology.as_ref().map(|_| TaskKind::Watch));
-            desired_tasks
-                .jobs
-                .extend(topology.filter(|topology| !topology.balancers.is_empty()).map(|_| TaskKind::Reads));
+            desired_tasks.jobs.extend(
+                topology
+                    .filter(|topology| !topology.balancers.is_empty() && operation.traffic.routes.is_empty())
+                    .map(|_| TaskKind::Reads),
+            );
         }
         _ if operation.may_adopt() => {
             let watch = match operation.readiness() {

@@ -277,6 +277,12 @@ impl StepTask {
                     .filter(|_| operation.replaces_members())
                     .unwrap_or(action))
             }
+            // A pooler or balancer that leaves the operation stays with the cluster that accepts writes.
+            Ok(action)
+                if self.verb == Verb::Undo && operation.traffic.writer == pgleap_core::plan::Side::New =>
+            {
+                Ok(for_finish(action, operation.traffic.writer))
+            }
             Ok(action) => Ok(action),
             // To undo the step, the fields of the plan suffice: the outputs that are missing here may never
             // have existed.

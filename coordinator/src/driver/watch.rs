@@ -126,10 +126,11 @@ impl WatchTask {
         loop {
             let known = self.context.known().filter(|known| Some(known.status_since) == since);
             let Some(known) = known.filter(|_| self.context.leads()) else { return };
-            // A member has been converted.
-            if known.plan.borrows()
-                && known.plan.traffic_topology().is_some_and(|now| now.nodes != self.topology.nodes)
-            {
+            // A member has been converted, or a pooler or balancer has joined or left.
+            if known.plan.traffic_topology().is_some_and(|now| {
+                known.plan.borrows() && now.nodes != self.topology.nodes
+                    || (&now.poolers, &now.balancers) != (&self.topology.poolers, &self.topology.balancers)
+            }) {
                 return;
             }
             let writer = known.traffic.writer;

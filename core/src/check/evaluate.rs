@@ -50,6 +50,7 @@ pub struct Problem {
     /// All affected objects, and their database.
     items: Vec<FindingItem>,
     database: String,
+    settings: HashMap<String, String>,
 }
 
 impl Problem {
@@ -88,12 +89,19 @@ impl Problem {
             instead: String::new(),
             items: Vec::new(),
             database: String::new(),
+            settings: HashMap::new(),
         }
     }
 
     /// Sets the code, in a check that has several.
     pub fn with_code(self, code: Code) -> Problem {
         Problem { code: Some(code), ..self }
+    }
+
+    /// Names a setting of the old cluster that fixes it after a restart. A number is the minimum.
+    pub fn needing(mut self, name: &str, value: impl std::fmt::Display) -> Problem {
+        self.settings.insert(name.to_owned(), value.to_string());
+        self
     }
 
     /// Lists all affected objects of one database, with the statements that fix them.
@@ -171,7 +179,7 @@ fn evaluate<'t>(
 }
 
 pub(super) fn finding(check: &str, why: &str, problem: Problem) -> Finding {
-    let Problem { severity, subject, message, hint, code, items, database, .. } = problem;
+    let Problem { severity, subject, message, hint, code, items, database, settings, .. } = problem;
     Finding {
         check: check.to_owned(),
         severity: severity.into(),
@@ -181,6 +189,7 @@ pub(super) fn finding(check: &str, why: &str, problem: Problem) -> Finding {
         cure: hint,
         items,
         database,
+        settings,
         code: code.map(String::from).unwrap_or_default(),
     }
 }

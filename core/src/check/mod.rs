@@ -16,7 +16,7 @@ mod releases;
 mod sql_only;
 mod waivers;
 
-pub use checks::{TABLE, files_needed};
+pub use checks::{TABLE, archives_nothing, files_needed};
 pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
 #[cfg(test)]

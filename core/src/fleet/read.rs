@@ -112,7 +112,8 @@ fn patroni(mut section: Section<'_, '_>, new: bool) -> Option<PatroniSpec> {
     let exists = section.exists();
     let scope = section.text("scope", "\"ledger\"");
     let seed_scope = if new { section.optional_text("seed_scope", "\"ledger-seed\"") } else { None };
-    let patroni = PatroniSpec { scope, seed_scope: seed_scope.unwrap_or_default() };
+    let takeover = new && section.optional_truth("takeover");
+    let patroni = PatroniSpec { scope, takeover, seed_scope: seed_scope.unwrap_or_default() };
     section.finish();
     exists.then_some(patroni)
 }

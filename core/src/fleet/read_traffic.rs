@@ -53,6 +53,7 @@ fn read_pgbouncer(mut section: Section<'_, '_>) -> PoolerKind {
             .map_or(PGBOUNCER_PORT, |n| u16::try_from(n).unwrap_or(PGBOUNCER_PORT)),
         user: section.text("user", "\"pgbouncer\""),
         member: section.optional_text("member", "\"db1\"").unwrap_or_default(),
+        remote_auth_user: section.optional_text("remote_auth_user", "\"replicator\"").unwrap_or_default(),
         old_endpoint,
         new_endpoint,
     };

@@ -106,6 +106,9 @@ pub struct PatroniSpec {
     /// nodes. Empty: pgleap clones them.
     #[serde(default)]
     pub seed_scope: String,
+    /// Only for the new cluster: `finish --take-port` moves it to the service, file and scope of the old one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takeover: bool,
 }
 
 /// A login. It contains no password.

@@ -41,6 +41,9 @@ pub enum PoolerKind {
         /// The old node to which it belongs. Empty: it leads to the primary.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         member: String,
+        /// With `member`: the `auth_user` of entries that lead to another host. Empty: their own.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        remote_auth_user: String,
     },
     /// A PgCat process.
     #[serde(rename = "pgcat")]
@@ -169,12 +172,22 @@ impl PoolerSpec {
     /// The pooler, as its agent needs it.
     pub fn message(&self, cluster: &ClusterSpec) -> Pooler {
         let kind = match &self.kind {
-            PoolerKind::PgBouncer { config, socket_dir, port, user, old_endpoint, new_endpoint, member } => {
+            PoolerKind::PgBouncer {
+                config,
+                socket_dir,
+                port,
+                user,
+                old_endpoint,
+                new_endpoint,
+                member,
+                remote_auth_user,
+            } => {
                 let member = cluster.old.nodes.iter().zip(0..).find(|(node, _)| node.name == *member).map(
                     |(old, position)| Member {
                         old: Some(cluster.old_node(old)),
                         new: cluster.new.nodes.iter().map(|node| cluster.served_node(node)).collect(),
                         position,
+                        remote_auth_user: remote_auth_user.clone(),
                     },
                 );
                 pooler::Kind::Pgbouncer(PgBouncer {

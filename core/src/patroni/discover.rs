@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use pgleap_common::patroni::{Cluster, Config, Status};
 use pgleap_proto::{Code, Diagnostic};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// A configuration file and the responses of the REST APIs.
@@ -24,7 +24,7 @@ pub struct Sources {
 }
 
 /// A cluster, for people and programs.
-#[derive(Debug, Clone, PartialEq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct ImportedCluster {
     /// The cluster's name. With Patroni, its scope.
     pub scope: String,
@@ -55,12 +55,12 @@ pub struct ImportedCluster {
     /// What a user should know, check or fill in.
     pub notes: Vec<String>,
     /// Locations of the tablespaces. Patroni does not report them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<String>,
 }
 
 /// One member.
-#[derive(Debug, Clone, PartialEq, Default, Serialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct ImportedMember {
     /// Its name.
     pub name: String,

@@ -13,6 +13,8 @@ pub struct SameHosts {
     pub major: u32,
     /// Borrow a member, instead of running side by side.
     pub borrow: bool,
+    /// The new primary runs beside the old one, instead of a standby.
+    pub beside_primary: bool,
     /// Ports that the new nodes must not use.
     pub used_ports: Vec<u16>,
     /// Appended to the new directories, if the usual ones exist.
@@ -64,7 +66,7 @@ impl SameHosts {
         // The new primary comes first. An asynchronous standby without tags suits best.
         nodes.sort_by_key(|(member, ..)| {
             (
-                matches!(member.role.as_str(), "leader" | "primary"),
+                matches!(member.role.as_str(), "leader" | "primary") != self.beside_primary,
                 !member.tags.is_empty(),
                 member.role != "replica",
             )

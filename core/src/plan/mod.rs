@@ -1,5 +1,5 @@
 //! Builds a plan from the fleet file and the facts, without I/O, clock or randomness. Afterwards only
-//! `databases` changes its list of databases, and `redirect` gives it another primary after a failover. `survival` decides about that
+//! `databases` changes its list of databases, `routes` its poolers, and `redirect` gives it another primary after a failover. `survival` decides about that
 //! until the operation is ready for switchover, and `adoption` from then on.
 //!
 //! [`table`] alone defines the steps and their order. The other modules fill it in: `action` for agents,
@@ -16,6 +16,7 @@ mod guarded;
 mod present;
 mod quote;
 mod redirect;
+mod routes;
 mod same_host;
 mod subject;
 mod survival;

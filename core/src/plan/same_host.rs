@@ -56,24 +56,43 @@ impl Plan {
         })
     }
 
+    /// Whether `finish --take-port` moves the new nodes to the old Patroni's service.
+    pub fn takes_service(&self) -> bool {
+        self.steps.iter().any(|step| step.finish == Finish::TakeService)
+    }
+
+    /// Whether `finish --take-port` stops the old Patroni, and moves its REST ports and the members' poolers. Such a plan
+    /// needs storage format 12.
+    pub fn replaces_members(&self) -> bool {
+        self.takes_service() || self.member_poolers().next().is_some()
+    }
+
     /// The action that gives the port of this old node to the new node beside it, with the old node's poolers.
     pub fn successor(&self, old: &str) -> Option<TakePort> {
         let poolers =
             self.member_poolers().filter(|pooler| pooler.member().is_some_and(|(_, node)| node.name == old));
         let take = self.steps.iter().find_map(|step| match &step.action.kind {
-            Some(Kind::TakePort(take)) if take.old.as_ref()?.name == old => Some(take),
+            Some(Kind::TakePort(take))
+                if step.finish == Finish::TakePort && take.old.as_ref()?.name == old =>
+            {
+                Some(take)
+            }
             _ => None,
         });
         Some(TakePort { poolers: poolers.cloned().collect(), ..take?.clone() })
     }
 
-    /// The action that takes the place of a step's own when the new members replace old ones that have poolers.
+    /// The action that takes the place of a step's own when the new members replace the old ones.
     pub fn replacing(&self, step: &PlannedStep, action: &Action) -> Option<Action> {
         let kind = match action.kind.clone()? {
             Kind::StagePooler(stage) => Kind::StagePooler(StagePooler { keeps_original: true, ..stage }),
-            Kind::TakePort(TakePort { old, primary_port, .. }) => {
+            Kind::TakePort(TakePort { old, primary_port, .. }) if step.finish == Finish::TakePort => {
                 let mut take = self.successor(&old.as_ref()?.name)?;
-                take.node.as_mut()?.patroni.as_mut()?.rest = old?.patroni?.rest;
+                let (own, old) = (take.node.as_mut()?.patroni.as_mut()?, old?.patroni?);
+                own.rest = old.rest;
+                if self.takes_service() {
+                    own.scope = old.scope;
+                }
                 Kind::TakePort(TakePort { primary_port, ..take })
             }
             _ if step.finish == Finish::StopOld => {

@@ -64,6 +64,8 @@ pub enum Each {
     Replacing,
     /// One step for each new node on the host of an old node.
     BesideOld,
+    /// Each new node, if it takes over the old Patroni's service.
+    WithTakeover,
     /// One step for each new node, only if data checksums are to be enabled.
     WithChecksums,
     /// One step, only if Patroni manages the old cluster.

@@ -120,13 +120,19 @@ pub enum Finish {
     RemoveOld,
     /// Runs it with `finish --take-port` only.
     TakePort,
+    /// Likewise, before any server restarts.
+    TakeService,
 }
 
 impl Finish {
     /// The cluster that the step retires. `None` for a step that precedes the switchover.
     pub fn ends(self) -> Option<Side> {
         match self {
-            Finish::StopOld | Finish::Convert | Finish::RemoveOld | Finish::TakePort => Some(Side::Old),
+            Finish::StopOld
+            | Finish::Convert
+            | Finish::RemoveOld
+            | Finish::TakePort
+            | Finish::TakeService => Some(Side::Old),
             Finish::StopNew => Some(Side::New),
             Finish::Keep | Finish::TakeBack | Finish::TakeBackWhenLeading => None,
         }

@@ -203,6 +203,9 @@ impl State {
                         .join(", "),
                 )
             }
+            Command::ChangeRoutes { operation, change } => {
+                of("routes", operation, format!("{} poolers and balancers", change.steps.len()))
+            }
             Command::ConvertMember { operation, node } => of("convert", operation, node.clone()),
             Command::Queue { operations, rollout, .. } => {
                 let clusters: Vec<&str> = operations.iter().map(|new| new.cluster.as_str()).collect();

@@ -227,6 +227,13 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
         takeover: super::Takeover,
     },
+    /// Adds poolers and balancers, and removes others.
+    ChangeRoutes {
+        /// The operation.
+        operation: String,
+        /// The change.
+        change: Box<super::RouteChange>,
+    },
     /// Begins to convert a standby of the old cluster into one of the new cluster.
     ConvertMember {
         /// The operation.
@@ -439,6 +446,15 @@ impl Command {
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if plan.replaces_members() =>
+            {
+                14
+            }
+            Command::Finish { takeover, .. } if takeover.is_late => 14,
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if plan.is_copy() =>
             {
                 13
@@ -451,6 +467,7 @@ impl Command {
             {
                 12
             }
+            Command::ChangeRoutes { .. } => 14,
             Command::ConvertMember { .. } => 12,
             Command::Finish { takeover, .. } if !takeover.is_none() => 12,
             Command::StartOperation { plan, .. }

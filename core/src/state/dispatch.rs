@@ -61,6 +61,7 @@ impl State {
             | Command::ChangeDatabase { operation, .. }
             | Command::ExcludeDatabases { operation, .. }
             | Command::Finish { operation, .. }
+            | Command::ChangeRoutes { operation, .. }
             | Command::ConvertMember { operation, .. }
             | Command::Disturbed { operation, .. }
             | Command::FailoverAdopted { operation, .. }
@@ -82,6 +83,22 @@ impl State {
 
     fn apply_to(&mut self, id: &str, entry: EntryContext<'_>, command: &Command) -> Result<Reply, Rejection> {
         let unknown = || Rejection::UnknownOperation(id.to_owned());
+        if matches!(command, Command::Finish { takeover, .. } if takeover.is_late) {
+            let own = self.operations.get(id).ok_or_else(unknown)?;
+            // The directories and ports of the plan may have other uses by now.
+            let successor = self.operations.values().find(|other| {
+                other.started_at > own.started_at
+                    && other.status != super::Status::Cancelled
+                    && (other.plan.cluster == own.plan.cluster
+                        || other.is_active() && !other.plan.own_hosts().is_disjoint(&own.plan.own_hosts()))
+            });
+            if let Some(other) = successor {
+                return Err(Rejection::ClusterBusy {
+                    cluster: other.plan.cluster.clone(),
+                    operation: other.id.clone(),
+                });
+            }
+        }
         let operation = self.operations.get_mut(id).ok_or_else(unknown)?;
         transition::apply(Arc::make_mut(operation), entry, command)
     }

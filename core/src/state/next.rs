@@ -45,10 +45,12 @@ pub fn runnable(operation: &Operation) -> Vec<StepToRun> {
                 let state = operation.steps.get(&step.id).map(|record| &record.state);
                 matches!(state, Some(StepState::Started(run)) if run.verb == Verb::Do)
             };
+            let routes = &operation.traffic.routes;
             let late =
                 operation.plan.steps.iter().filter(|step| operation.may_be_late(step) || in_progress(step));
-            late.filter(|step| !operation.skips(step))
+            late.filter(|step| !operation.skips(step) && !routes.contains_key(&step.id))
                 .map(|step| StepToRun { id: step.id.clone(), verb: Verb::Do })
+                .chain(routes.iter().map(|(id, verb)| StepToRun { id: id.clone(), verb: *verb }))
                 .collect()
         }
         Status::Queued | Status::Stopped(_) | Status::Switching | Status::Cancelled | Status::Finished => {

@@ -237,7 +237,7 @@ impl Operation {
     pub fn wants(&self, step: &PlannedStep) -> bool {
         let ordered = self.traffic.finish.as_ref().is_some_and(|order| match step.finish {
             Finish::Convert => true,
-            Finish::TakePort => order.takeover.take_port,
+            Finish::TakeService | Finish::TakePort => order.takeover.take_port,
             Finish::RemoveOld => order.takeover.remove_old,
             _ => order.decommission,
         });

@@ -103,7 +103,8 @@ impl Rejection {
                 format!("cannot change or remove cluster \"{cluster}\" during operation \"{operation}\""),
             )
             .with_hint(format!(
-                "Leave the cluster unchanged in the fleet file, or run \"pgleap cancel {operation}\" first."
+                "Leave the cluster unchanged in the fleet file, or run \"pgleap cancel {operation}\" first. \
+                 While it is ready for switchover, poolers and balancers can be added and removed."
             )),
             Rejection::ClusterBusy { cluster, operation } => Diagnostic::new(
                 Code::OperationExists,

@@ -12,8 +12,8 @@ use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Status, StepRecord, StepState};
-use super::traffic::Side;
-use super::transition::{EntryContext, note};
+use super::traffic::{FinishOrder, Side};
+use super::transition::{EntryContext, enter, note};
 use crate::plan::{Finish, PlannedStep};
 
 /// What `finish` does on the hosts of the old cluster.
@@ -23,6 +23,9 @@ pub struct Takeover {
     pub take_port: bool,
     /// The old data directories are removed.
     pub remove_old: bool,
+    /// The operation has been finished already. Logs of earlier formats have such commands without this, as rejected ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_late: bool,
 }
 
 impl Takeover {
@@ -60,7 +63,7 @@ impl Operation {
     /// Whether `finish` also moves Patroni's REST ports and the members' poolers.
     pub fn replaces_members(&self) -> bool {
         self.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port)
-            && self.plan.member_poolers().next().is_some()
+            && self.plan.replaces_members()
     }
 
     fn is_on_primary(&self, step: &PlannedStep) -> bool {
@@ -79,7 +82,7 @@ impl Operation {
                 (1, matches!(step.action.kind, Some(Kind::StopLeader(_))))
             }
             Finish::Convert if self.is_converting(step) => (1, false),
-            Finish::Convert => (2, self.is_on_primary(step)),
+            Finish::Convert | Finish::TakeService => (2, self.is_on_primary(step)),
             Finish::TakePort => (3, !self.is_on_primary(step)),
             Finish::RemoveOld => (4, false),
             _ => (0, false),
@@ -178,7 +181,7 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
             "--take-port would cut off the balancers, and the poolers that belong to no member",
             "Omit the option, and keep them on the new port.",
         )
-    } else if takeover.take_port && members > 0 && plan.steps.iter().any(stays) {
+    } else if takeover.take_port && plan.replaces_members() && plan.steps.iter().any(stays) {
         (
             "--take-port requires a new node beside every old member, with a REST address that differs only by its port",
             "Omit the option, and point the poolers and the load balancer to the new cluster yourself.",
@@ -187,4 +190,40 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
         return Ok(());
     };
     Err(Diagnostic::unspecified(message).with_hint(hint))
+}
+
+/// Reopens a finished operation for what its `finish` has not done.
+pub(super) fn finish_late(
+    operation: &mut Operation,
+    entry: EntryContext<'_>,
+    more: Takeover,
+) -> Result<(), Diagnostic> {
+    check_finish(operation, more)?;
+    let (stopped, before) = operation
+        .traffic
+        .finish
+        .as_ref()
+        .map(|order| (order.decommission, order.takeover))
+        .unwrap_or_default();
+    let (take_port, remove_old) = (before.take_port || more.take_port, before.remove_old || more.remove_old);
+    if (take_port, remove_old) == (before.take_port, before.remove_old) {
+        return Err(Diagnostic::new(
+            Code::WrongOperationState,
+            "it has been finished with these options already",
+        ));
+    }
+    operation.traffic.finish = Some(FinishOrder {
+        decommission: true,
+        takeover: Takeover { take_port, remove_old, is_late: true },
+        by: entry.by.to_owned(),
+    });
+    // These steps also move the REST ports.
+    if stopped && !before.take_port && operation.replaces_members() {
+        for step in operation.plan.steps.iter().filter(|step| step.finish == Finish::StopOld) {
+            operation.steps.insert(step.id.clone(), StepRecord::default());
+        }
+    }
+    enter(operation, entry, Status::Finishing);
+    note(operation, entry, "", "finishing", "retiring the old cluster");
+    Ok(())
 }

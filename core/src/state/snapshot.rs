@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 10;
+const SNAPSHOT_VERSION: u32 = 11;
+/// What it writes while no plan replaces Patroni members or is changing its poolers.
+const WITHOUT_MEMBERS: u32 = 10;
 /// What it writes while no plan has a logical copy.
 const WITHOUT_COPIES: u32 = 9;
 /// What it writes while no plan enables checksums or has old and new nodes on one host.
@@ -61,8 +63,14 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.operations.values().any(|operation| operation.plan.is_copy()) {
+        let version = if self
+            .operations
+            .values()
+            .any(|operation| operation.plan.replaces_members() || !operation.traffic.routes.is_empty())
+        {
             SNAPSHOT_VERSION
+        } else if self.operations.values().any(|operation| operation.plan.is_copy()) {
+            WITHOUT_MEMBERS
         } else if self.operations.values().any(|operation| operation.plan.needs_format_10()) {
             WITHOUT_COPIES
         } else if self.active().any(|operation| operation.plan.has_streams()) {

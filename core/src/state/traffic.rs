@@ -46,6 +46,9 @@ pub struct Traffic {
     /// The databases that are joining or leaving the operation.
     #[serde(skip_serializing_if = "Databases::is_empty")]
     pub databases: Databases,
+    /// The steps of the poolers and balancers that are joining or leaving it.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub routes: std::collections::BTreeMap<String, super::Verb>,
 }
 
 /// Whether an operation has ever been ready for switchover. That decides how it continues after a failover.

@@ -103,6 +103,13 @@ pub(super) fn apply(
         {
             return Err(rehearsal::refusal(operation));
         }
+        (Status::Ready, C::ChangeRoutes { change, .. }) => {
+            super::routes::change(operation, change).map_err(|why| rejected(operation, why))?;
+            Reply::Operation { id }
+        }
+        (Status::Ready, C::BeginSwitchover { .. }) if !operation.traffic.routes.is_empty() => {
+            return Err(wrong_state(operation, "a pooler or balancer is being added or removed"));
+        }
         (Status::Ready, C::SetReads { percent, .. }) => switchover::set_reads(operation, entry, *percent)?,
         (Status::Ready, C::ConvertMember { node, .. }) => {
             same_host::convert(operation, entry, node).map_err(|why| rejected(operation, why))?;
@@ -111,6 +118,10 @@ pub(super) fn apply(
         (Status::Ready, C::TakeToken { .. }) => switchover::take_token(operation, entry),
         (Status::Ready, C::BeginSwitchover { to, accepted, .. }) => {
             switchover::begin(operation, entry, *to, accepted)?
+        }
+        (Status::Finished, C::Finish { takeover, .. }) if takeover.is_late => {
+            same_host::finish_late(operation, entry, *takeover).map_err(|why| rejected(operation, why))?;
+            Reply::Operation { id }
         }
         (Status::Ready, C::Finish { decommission, takeover, .. }) => {
             switchover::finish(operation, entry, *decommission, *takeover)?
@@ -343,6 +354,7 @@ fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
         note(operation, entry, "", "finished", &format!("only the {writer} cluster remains"));
     }
     same_host::settle(operation, entry);
+    super::routes::settle(operation, entry);
 }
 
 pub(super) fn enter(operation: &mut Operation, entry: EntryContext<'_>, status: Status) {

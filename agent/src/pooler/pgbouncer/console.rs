@@ -9,7 +9,7 @@ use tokio::net::UnixStream;
 use crate::error::{Result, StepError, WithContext};
 use crate::pooler::console::Console;
 
-fn socket(pgbouncer: &PgBouncer) -> String {
+pub(super) fn socket(pgbouncer: &PgBouncer) -> String {
     format!("{}/.s.PGSQL.{}", pgbouncer.socket_dir, pgbouncer.port)
 }
 

@@ -163,7 +163,10 @@ impl Files {
     ) -> impl Iterator<Item = (&'a ConfigFile, String)> {
         self.files.iter().filter_map(move |file| {
             let text = rule.apply(&file.text, &file.entries)?;
-            Some((file, file.original(beside, rule).unwrap_or(text)))
+            Some((
+                file,
+                file.original(beside, rule).or_else(|| file.original_entries(beside, rule)).unwrap_or(text),
+            ))
         })
     }
 
@@ -218,6 +221,27 @@ impl ConfigFile {
         let toward = |to| Rule { from: home, to, ..rule }.apply(&backup, &entries);
         rule.from.each().find(|there| toward(there).as_ref() == Some(&self.text))?;
         if home == rule.to { Some(backup) } else { toward(rule.to) }
+    }
+
+    /// The same for each entry of a member's edited file. One that has led to another host no longer says whether it used the socket.
+    fn original_entries(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Option<String> {
+        let (home, backup) = (rule.home?, fs::read_to_string(beside.orig(&self.path)).ok()?);
+        let (originals, mut text) = (self.entries_of(&backup)?, self.text.clone());
+        for entry in self.entries.iter().rev().filter(|entry| rule.moves(&self.text, entry)) {
+            let apply = |rule: Rule<'_>, value: &str| {
+                rule.apply(value, &[Entry { value: 0..value.len(), ..entry.clone() }])
+            };
+            let current = self.text.get(entry.value.clone())?;
+            let restored = || {
+                let original =
+                    backup.get(originals.iter().rfind(|one| one.name == entry.name)?.value.clone())?;
+                let toward = |to| apply(Rule { from: home, to, ..rule }, original);
+                rule.from.each().find(|there| toward(there).as_deref() == Some(current))?;
+                toward(rule.to)
+            };
+            text.replace_range(entry.value.clone(), &restored().or_else(|| apply(rule, current))?);
+        }
+        Some(text)
     }
 
     /// The entries of `[databases]` in another text of this file.
@@ -299,6 +323,7 @@ mod tests {
                             excluded: &excluded,
                             own_socket_dir: "",
                             home: None,
+                            remote_auth_user: "",
                         };
                         start.wait();
                         let beside = BackupNames { operation: "op", pooler };
@@ -315,5 +340,37 @@ mod tests {
 
     fn place(port: u32) -> Endpoint {
         Endpoint { host: "127.0.0.1".into(), port, ..Endpoint::default() }
+    }
+
+    #[test]
+    fn entry_returns_from_another_host_as_it_was_although_the_file_was_edited() {
+        let root = tempfile::tempdir().unwrap();
+        let (path, beside) = (root.path().join("p.ini"), BackupNames { operation: "op", pooler: "p" });
+        let config =
+            AgentConfig { roots: vec![root.path().canonicalize().unwrap()], ..AgentConfig::of_host("h") };
+        let remote =
+            crate::pooler::endpoint::Endpoint { host: "other".into(), port: 5433, ..Default::default() };
+        let home = crate::pooler::endpoint::Endpoint {
+            host: "own".into(),
+            port: 5432,
+            socket_dir: Some("/run".into()),
+            ..Default::default()
+        };
+        let rule = Rule {
+            from: &home,
+            to: &remote,
+            excluded: &Default::default(),
+            own_socket_dir: "",
+            home: Some(&home),
+            remote_auth_user: "r",
+        };
+        let load = || Files::load(&config, path.to_str().unwrap()).unwrap();
+        fs::write(&path, "[databases]\na = host=127.0.0.1\n").unwrap();
+        load().keep(&config, beside, rule).unwrap();
+        load().point(&config, beside, rule).unwrap();
+        assert_eq!(load().files[0].text, "[databases]\na = host=other port=5433 auth_user='r'\n");
+        fs::write(&path, format!("{}; edited", load().files[0].text)).unwrap();
+        load().point(&config, beside, Rule { from: &remote, to: &home, ..rule }).unwrap();
+        assert_eq!(load().files[0].text, "[databases]\na = host=127.0.0.1\n; edited");
     }
 }

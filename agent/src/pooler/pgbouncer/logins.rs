@@ -29,7 +29,7 @@ impl PgBouncerDriver {
         };
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let moved = files.moved_entries(self.beside(), self.rule(&from, &to));
-        let mut logins = Vec::new();
+        let (mut logins, remote_user) = (Vec::new(), self.rule(&from, &to).remote_auth_user);
         // After a failover, a member's pooler may have to reach another host.
         let remote = self.new_nodes().find(|node| node.host != self.config.host && !to.others.is_empty());
         for (name, entry) in &moved {
@@ -37,11 +37,13 @@ impl PgBouncerDriver {
             let Some((_, original)) = original.filter(|(_, original)| original != entry) else { continue };
             let [before, after] = [original, entry].map(|value| reached(value).0.unwrap_or_default());
             let [before, after] = ends.routes(&self.config, &before, &after).await;
-            let mut routes = vec![after];
+            // Each route, and whether it leads to another host.
+            let mut routes = vec![(after, to.socket_dir.is_none())];
             if let Some(node) = remote {
-                routes.push(Some(route(&self.config, node, &node.address, false).await));
+                routes.push((Some(route(&self.config, node, &node.address, false).await), true));
             }
-            let pairs = pairs(entry).unwrap_or_default();
+            let mut pairs = pairs(entry).unwrap_or_default();
+            pairs.retain(|pair| pair.key != "auth_user" || pair.value != remote_user);
             let option =
                 |key| pairs.iter().rfind(|pair| pair.key == key).map_or(setting(key), |pair| &pair.value);
             let (auth_user, mut users) = (option("auth_user"), BTreeSet::new());
@@ -61,15 +63,18 @@ impl PgBouncerDriver {
                 );
             }
             for (user, database) in users {
-                let lacks_password = option("password").is_empty()
-                    && passwords.as_ref().is_some_and(|text| lacks_password(text, user, auth_user));
-                logins.extend(routes.iter().map(|after| Login {
-                    user: user.to_owned(),
-                    database: database.to_owned(),
-                    before: before.clone(),
-                    after: after.clone(),
-                    lacks_password,
-                }));
+                for (after, is_remote) in &routes {
+                    let there = if *is_remote && !remote_user.is_empty() { remote_user } else { auth_user };
+                    let user = if [auth_user, remote_user].contains(&user) { there } else { user };
+                    logins.push(Login {
+                        user: user.to_owned(),
+                        database: database.to_owned(),
+                        before: before.clone(),
+                        after: after.clone(),
+                        lacks_password: option("password").is_empty()
+                            && passwords.as_ref().is_some_and(|text| lacks_password(text, user, there)),
+                    });
+                }
             }
         }
         let authorities = certificates(Path::new(setting("server_tls_ca_file")));
@@ -84,7 +89,7 @@ impl PgBouncerDriver {
 }
 
 /// `auth_user` looks up the secrets of all others. No client proves its own, so a SCRAM secret is of no use for it.
-fn lacks_password(auth_file: &str, user: &str, auth_user: &str) -> bool {
+pub(super) fn lacks_password(auth_file: &str, user: &str, auth_user: &str) -> bool {
     let name = super::quoted(user);
     let behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));
     let mut passwords = behind.filter(|behind| behind.starts_with([' ', '\t'])).map(str::trim_start);

@@ -13,9 +13,11 @@
 //! Some settings need other values during a pause (`settings.rs`).
 
 mod arm;
+mod client_path;
 mod console;
 mod files;
 mod ini;
+pub(super) mod installed;
 mod logins;
 mod repoint;
 mod settings;
@@ -120,6 +122,7 @@ impl PgBouncerDriver {
             excluded: &self.excluded,
             own_socket_dir: &self.definition.socket_dir,
             home: self.home.as_ref(),
+            remote_auth_user: self.definition.member.as_ref().map_or("", |member| &member.remote_auth_user),
         }
     }
 
@@ -343,6 +346,10 @@ impl Driver for PgBouncerDriver {
             &aliases,
             ("total_xact_time", 1e-6),
         )
+    }
+
+    async fn check_client_path(&mut self, ends: &Ends) -> Result<()> {
+        self.check_clients(ends).await
     }
 
     async fn waiting(&mut self) -> Result<u32> {

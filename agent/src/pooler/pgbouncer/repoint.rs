@@ -26,6 +26,8 @@ pub struct Rule<'a> {
     pub own_socket_dir: &'a str,
     /// The member to which the pooler belongs.
     pub home: Option<&'a Endpoint>,
+    /// The `auth_user` of entries that lead to another host. Empty: their own.
+    pub remote_auth_user: &'a str,
 }
 
 impl Rule<'_> {
@@ -46,12 +48,16 @@ impl Rule<'_> {
 
     /// Returns the text with these entries moved, or `None` if no entry has to be moved.
     pub fn apply(&self, text: &str, entries: &[Entry]) -> Option<String> {
+        let remote = (!self.remote_auth_user.is_empty())
+            .then(|| format!(" auth_user={}", quoted(self.remote_auth_user, true)));
         let mut moved = String::with_capacity(text.len() + 64);
         let mut copied = 0;
         for entry in entries.iter().filter(|entry| self.moves(text, entry)) {
             moved.push_str(text.get(copied..entry.value.start)?);
             let value = text.get(entry.value.clone())?;
+            let value = remote.as_ref().and_then(|option| value.strip_suffix(option)).unwrap_or(value);
             moved.push_str(&repointed(value, self.host(value), self.to.port));
+            moved.extend(remote.as_deref().filter(|_| self.to.socket_dir.is_none()));
             copied = entry.value.end;
         }
         (copied > 0).then(|| moved + text.get(copied..).unwrap_or_default())
@@ -119,7 +125,7 @@ mod tests {
 
     fn moved(text: &str, from: &Endpoint, to: &Endpoint, excluded: &[&str]) -> Option<String> {
         let excluded = excluded.iter().map(ToString::to_string).collect();
-        Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own", home: None }
+        Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own", home: None, remote_auth_user: "" }
             .apply(text, &entries(text))
     }
 

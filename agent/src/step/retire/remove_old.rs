@@ -8,6 +8,7 @@ use pgleap_proto::step::{Output, RemoveOld};
 use crate::context::Context;
 use crate::deletions::Evidence;
 use crate::error::{Result, StepError, WithContext, required};
+use crate::fence::HbaFile;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::data_dir;
 use crate::step::{Probe, Step, verify_by_probe};
@@ -50,6 +51,11 @@ impl Step for RemoveOldStep {
         for old in &self.0.old {
             config_file::disable_start(cx, old)?;
             data_dir::remove(&cx.config, old, Evidence::Command).await?;
+            // Without the data, a fence in a separate configuration directory has nothing to protect.
+            let rules = Path::new(&old.config_file).with_file_name("pg_hba.conf");
+            if cx.config.allows(&rules) && rules.exists() {
+                HbaFile::at(&rules.to_string_lossy())?.restore()?;
+            }
             cx.report.log("pgleap", format!("removed \"{}\"", old.data_dir));
         }
         Ok(())

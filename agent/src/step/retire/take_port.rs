@@ -12,9 +12,9 @@ use crate::error::{Result, StepError, WithContext, required};
 use crate::patroni::Daemon;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::{auto_conf, settings, sql, standby};
-use crate::pooler::member::Neighbors;
+use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::config_file;
+use crate::upgrade::{config_file, old_layout};
 use crate::wait::Wait;
 
 /// See [`TakePort`].
@@ -22,6 +22,16 @@ pub struct TakePortStep(pub TakePort);
 
 /// How long the restarted server may take to accept connections and, as a standby, to stream.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+const WAKE_ROUNDS: u32 = 4;
+const WAKE_INTERVAL: Duration = Duration::from_millis(400);
+
+/// Has all members run a few cycles, instead of one in each `loop_wait`.
+async fn wake(cx: &Context, daemon: &Daemon<'_>) {
+    for _ in 0..WAKE_ROUNDS {
+        daemon.wake_all(&cx.config).await;
+        tokio::time::sleep(WAKE_INTERVAL).await;
+    }
+}
 
 impl TakePortStep {
     fn moved(&self) -> Result<Node> {
@@ -68,20 +78,34 @@ impl TakePortStep {
         // A server that cannot bind its port would stay down.
         std::net::TcpListener::bind(format!("0.0.0.0:{port}"))
             .with_context(|| format!("port {port} is not free"))?;
-        config_file::disable_start(cx, required(&self.0.old, "old")?)?;
+        let old = required(&self.0.old, "old")?;
+        config_file::disable_start(cx, old)?;
         if let Some(patroni) = &node.patroni {
             let (daemon, poolers) = (Daemon::of(&cx.config, node, patroni)?, self.poolers(cx)?);
             // An interrupted attempt may have left them paused.
             poolers.point(node).await?;
+            daemon.resume_after_takeover().await?;
+            daemon.wake_all(&cx.config).await;
+            old_layout::adopt(cx, node, old, false).await?;
             daemon.change_port(moved.port).await?;
             checkpoint(node).await;
             poolers.pause(&moved).await;
-            if daemon.restart().await? {
+            // A synchronous standby first waits for the leader to choose another.
+            let (restarted, ()) = tokio::join!(daemon.restart(), wake(cx, &daemon));
+            if restarted? {
                 return Ok(());
             }
             return Err(StepError::unspecified(format!("Patroni has not restarted node {}", node.name))
                 .with_hint("Check its log, then retry."));
         }
+        let standbys = "SELECT FROM pg_replication_slots WHERE slot_type = 'physical' UNION ALL SELECT FROM pg_stat_replication";
+        let is_alone = match sql::connect_any(node).await {
+            Ok(session) => {
+                !standby::is_configured(data_dir)
+                    && session.execute(standbys, &[]).await.is_ok_and(|rows| rows == 0)
+            }
+            Err(_) => false,
+        };
         ctl::manager(node).stop(StopMode::Fast).await?;
         // In a connection string, the last value counts.
         let upstream =
@@ -91,7 +115,10 @@ impl TakePortStep {
             standby::is_configured(data_dir).then_some(("primary_conninfo", Some(upstream.as_str()))),
         );
         auto_conf::edit(data_dir, &changes)?;
-        ctl::manager(&moved).start(&[]).await
+        old_layout::adopt(cx, node, old, is_alone).await?;
+        // The log gets the name that Debian's tools expect.
+        let name = config_file::debian_name(node).unwrap_or(&node.name).to_owned();
+        ctl::manager(&Node { name, ..moved }).start(&[]).await
     }
 }
 
@@ -115,6 +142,10 @@ impl Step for TakePortStep {
         let is_unchanged = restarted.is_err() && sql::connect_any(poolers.node).await.is_ok();
         poolers.point(if is_unchanged { poolers.node } else { &moved }).await?;
         restarted?;
+        if let Some(patroni) = &moved.patroni {
+            // Synchronous commits wait until a standby has found the primary's port in the DCS.
+            wake(cx, &Daemon::of(&cx.config, &moved, patroni)?).await;
+        }
         self.wait(true).await?;
         poolers.release().await
     }

@@ -8,7 +8,8 @@ use crate::context::Context;
 use crate::error::{Result, required};
 use crate::patroni::Daemon;
 use crate::pg::{sql, standby};
-use crate::pooler::member::{FALL_TIME, Neighbors};
+use crate::pooler::member::FALL_TIME;
+use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step};
 
 /// See [`TakePort`].
@@ -20,6 +21,7 @@ impl Step for TakeRestPortStep {
         let old = Daemon::of_request(cx, &self.0.old)?;
         if !old.has_left() {
             old.check_removable(&cx.config)?;
+            Daemon::of_request(cx, &self.0.node)?.check_takeover(&cx.config)?;
         }
         Ok(Probe::Ready)
     }
@@ -40,6 +42,7 @@ impl Step for TakeRestPortStep {
             checkpoint(member).await;
             new.take_rest_port(cx, &old, &moved).await?;
         }
+        old.stop_server().await?;
         if !is_primary && !standby::is_configured(member.data_dir.as_ref()) {
             tokio::time::sleep(FALL_TIME).await;
         }

@@ -61,14 +61,15 @@ impl Step for StagePoolerStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        if self.0.writer() != Side::Unspecified {
-            return self.follow_failover(cx, self.0.writer()).await;
-        }
-        self.follow_failover(cx, Side::Old).await?;
-        let ends = self.ends(Side::New)?;
-        let name = self.name()?;
-        let mut driver = self.driver(cx)?;
+        let (writer, subscriber) =
+            if self.0.writer() == Side::New { (Side::New, Side::Old) } else { (Side::Old, Side::New) };
+        self.follow_failover(cx, writer).await?;
+        let (ends, name) = (self.ends(subscriber)?, self.name()?);
         let is_staged = ExcludedEntries::load(&cx.config.state_dir, &cx.operation, name)?.is_some();
+        if is_staged && self.0.writer() != Side::Unspecified {
+            return Ok(());
+        }
+        let mut driver = self.driver(cx)?;
         if is_staged || !self.0.former_primaries.is_empty() {
             // The saved configuration points to a former primary, so a cancel must not restore it.
             driver.forget().await?;

@@ -25,7 +25,9 @@ fn run(view: &View<'_>) -> Verdict {
         return declared(view, server);
     }
     let mode = setting(server, "archive_mode");
-    if mode.is_empty() || is_off(mode) {
+    let is_placeholder =
+        setting(server, "archive_library").is_empty() && archives_nothing(setting(server, "archive_command"));
+    if mode.is_empty() || is_off(mode) || is_placeholder {
         return Some(Vec::new());
     }
     let mut problems = Vec::new();
@@ -109,6 +111,11 @@ fn declared(view: &View<'_>, old: &ServerFacts) -> Verdict {
         problems.push(note.with_code(Code::NewWalArchive));
     }
     Some(problems)
+}
+
+/// Whether an `archive_command` is a placeholder, with which installers avoid a later restart for `archive_mode`.
+pub fn archives_nothing(command: &str) -> bool {
+    ["cd .", ":", "exit 0", "true", "/bin/true", "/usr/bin/true"].contains(&command.trim())
 }
 
 /// Knows the spellings of PostgreSQL and YAML.

@@ -111,7 +111,7 @@ fn old_trailing_slots(leader: &OldView<'_>, databases: i64, cost: &str) -> Optio
             subject(leader),
             format!("max_replication_slots = {most} leaves no room for trailing slots: if the new cluster fails over before a switchover, {cost}"),
             format!("Set max_replication_slots to at least {needed} on the old nodes, which requires a restart, or drop unused slots."),
-        )
+        ).needing("max_replication_slots", needed)
     })
 }
 

@@ -86,6 +86,7 @@ mod wal_level;
 mod wal_retention;
 mod way_back;
 
+pub use archiving::archives_nothing;
 pub use files::needed as files_needed;
 
 /// The checks whose errors a waiver accepts: they report a risk, and not a certain failure.

@@ -29,14 +29,17 @@ fn run(view: &View<'_>) -> Verdict {
     let replicas = view.new.len() as i64 - 1;
     let most = number(view.leader_server()?, "max_wal_senders")?;
     if replicas * SENDERS_PER_BASE_BACKUP > most {
-        problems.push(Problem::error(
-            format!("cluster {}", view.cluster.name),
-            format!(
-                "max_wal_senders = {most} is too low to clone {} from the new primary",
-                count(replicas, "standby", "standbys")
-            ),
-            "Increase max_wal_senders on the old nodes. This requires a restart.",
-        ));
+        problems.push(
+            Problem::error(
+                format!("cluster {}", view.cluster.name),
+                format!(
+                    "max_wal_senders = {most} is too low to clone {} from the new primary",
+                    count(replicas, "standby", "standbys")
+                ),
+                "Increase max_wal_senders on the old nodes. This requires a restart.",
+            )
+            .needing("max_wal_senders", replicas * SENDERS_PER_BASE_BACKUP),
+        );
     }
     Some(problems)
 }
@@ -54,6 +57,7 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
             ),
             CHECK.hint,
         )
+        .needing("max_wal_senders", most - free + needed)
     })
 }
 

@@ -27,14 +27,17 @@ fn run(view: &View<'_>) -> Verdict {
     let replicas = view.new.len() as i64 - 1;
     let most = number(view.leader_server()?, "max_replication_slots")?;
     if replicas > most {
-        problems.push(Problem::error(
-            format!("cluster {}", view.cluster.name),
-            format!(
-                "max_replication_slots = {most} is too low for {}",
-                count(replicas, "new standby", "new standbys")
-            ),
-            "Increase max_replication_slots on the old nodes. This requires a restart.",
-        ));
+        problems.push(
+            Problem::error(
+                format!("cluster {}", view.cluster.name),
+                format!(
+                    "max_replication_slots = {most} is too low for {}",
+                    count(replicas, "new standby", "new standbys")
+                ),
+                "Increase max_replication_slots on the old nodes. This requires a restart.",
+            )
+            .needing("max_replication_slots", replicas),
+        );
     }
     Some(problems)
 }
@@ -48,7 +51,7 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
             format!("node {} on {}", node.spec.name, node.spec.host),
             format!("{} required, but only {free} of max_replication_slots = {most} available", count(needed, "replication slot", "replication slots")),
             "Increase max_replication_slots, which requires a restart, or drop unused slots. The slots of an operation are removed when it ends.",
-        )
+        ).needing("max_replication_slots", most - free + needed)
     })
 }
 

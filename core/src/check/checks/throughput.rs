@@ -61,7 +61,10 @@ fn run(view: &View<'_>) -> Verdict {
         needs.into_iter().filter(|(name, needed)| number(server, name).is_some_and(|value| value < *needed))
     {
         let hint = format!("Increase it to at least {needed} on the old nodes. This requires a restart.");
-        problems.push(Problem::warning(&subject, format!("{name} is too low for {count} streams"), hint));
+        problems.push(
+            Problem::warning(&subject, format!("{name} is too low for {count} streams"), hint)
+                .needing(name, needed),
+        );
     }
     if !view.cluster.balancers.is_empty() {
         let message = "with several streams, readers may see parts of transactions in the seconds before a switchover or rollback, which moves reads first";

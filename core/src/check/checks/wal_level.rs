@@ -23,7 +23,7 @@ fn run(view: &View<'_>) -> Verdict {
             format!("node {} on {}", leader.spec.name, leader.spec.host),
             format!("wal_level is {level}"),
             "Set wal_level = logical on every old node, with ALTER SYSTEM or, under Patroni, with \"patronictl edit-config\". Then restart the standbys, and either restart the primary at a quiet time or switch over to a restarted standby.",
-        )
+        ).needing("wal_level", "logical")
     });
     // Otherwise this would only appear when the base backup from a standby fails.
     let copied =

@@ -37,6 +37,7 @@ fn run(view: &View<'_>) -> Verdict {
                 format!("{setting} = {most} is too low for reverse replication: {needed} required ({what})"),
                 format!("Increase {setting} on the old nodes. This requires a restart."),
             )
+            .needing(setting, needed)
         })
     });
     Some(too_few.collect())

@@ -36,6 +36,15 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let hint = "Use another scope for the new cluster. In the same DCS, Patroni would treat both as one cluster.";
             reader.fault(&path, message, hint);
         }
+        let is_side_by_side = old.nodes.len() == new.nodes.len()
+            && !cluster.borrows()
+            && new.nodes.iter().all(|node| cluster.neighbor(node).is_some());
+        if new.patroni.as_ref().is_some_and(|patroni| patroni.takeover)
+            && !(old.patroni.is_some() && is_side_by_side)
+        {
+            let message = "requires an old cluster under Patroni with a new node beside each member";
+            reader.fault(&format!("cluster[{c}].new.patroni.takeover"), message, "Remove it.");
+        }
         seed(cluster, c, reader);
     }
 }

@@ -53,6 +53,17 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             };
             once(&mut processes, reader, &pooler.host, process, key);
             endpoints(reader, &format!("{path}.{}", pooler.kind.key()), pooler.kind.endpoints());
+            if let PoolerKind::PgBouncer { remote_auth_user: user, .. } = &pooler.kind
+                && !user.is_empty()
+                && (pooler.member().is_none() || user.contains(char::is_control))
+            {
+                let key = format!("{path}.pgbouncer.remote_auth_user");
+                reader.fault(
+                    &key,
+                    "must be the name of a role, and requires member",
+                    "Correct or remove it.",
+                );
+            }
             if let Some((message, hint)) = member_fault(cluster, pooler) {
                 reader.fault(&format!("{path}.pgbouncer.member"), message, hint);
             }

@@ -56,3 +56,12 @@ pub(in crate::plan) fn take_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         ..TakePort::default()
     }))
 }
+
+pub(in crate::plan) fn take_service(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    of(Kind::TakePort(TakePort {
+        node: Some(draft.cluster.served_node(node)),
+        old: draft.neighbor(node),
+        old_members: old_members(draft),
+        ..TakePort::default()
+    }))
+}

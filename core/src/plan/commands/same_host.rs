@@ -34,3 +34,11 @@ pub(in crate::plan) fn remove_old(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<
 pub(in crate::plan) fn take_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     vec![format!("# set port = {}, and restart the server", draft.neighbor(node).unwrap_or_default().port)]
 }
+
+pub(in crate::plan) fn take_service(_: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
+    vec![
+        "# pause the new Patroni; on the first host, remove the old cluster's keys from the DCS".to_owned(),
+        "# put the new directories into the old Patroni's file, stop the new service, and start the old one"
+            .to_owned(),
+    ]
+}

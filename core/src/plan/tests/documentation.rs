@@ -42,6 +42,7 @@ fn the_documentation_is_the_table() {
             Each::BorrowedReplica => "each new standby, if it is borrowed",
             Each::Replacing => "each new node, if it replaces a member",
             Each::BesideOld => "each new node, if its host has an old node",
+            Each::WithTakeover => "each new node, with `takeover`",
             Each::WithChecksums => "each new node, with `enable_checksums`",
             Each::Retired | Each::Old => "each old node",
             Each::Pooler => "each pooler",
@@ -67,6 +68,7 @@ fn the_documentation_is_the_table() {
             | Each::Retired
             | Each::Replacing
             | Each::BesideOld
+            | Each::WithTakeover
             | Each::WithChecksums => "*node*",
             Each::Pooler => "*pooler*",
             Each::Balancer => "*balancer*",
@@ -75,7 +77,7 @@ fn the_documentation_is_the_table() {
             Finish::Keep => "",
             Finish::Convert => "run by `convert` or `finish`",
             Finish::RemoveOld => "run by `finish --remove-old`",
-            Finish::TakePort => "run by `finish --take-port`",
+            Finish::TakeService | Finish::TakePort => "run by `finish --take-port`",
             Finish::TakeBack => "yes",
             Finish::TakeBackWhenLeading => "if the new cluster accepts writes",
             Finish::StopOld | Finish::StopNew => "run by `finish --decommission`",

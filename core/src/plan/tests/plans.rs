@@ -207,6 +207,7 @@ fn every_row_generates_steps_and_the_topology_is_complete() {
                 | Each::BorrowedReplica
                 | Each::Replacing
                 | Each::BesideOld
+                | Each::WithTakeover
                 | Each::WithChecksums => 0,
                 Each::Pooler => 5,
             })

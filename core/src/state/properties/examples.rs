@@ -199,6 +199,34 @@ fn retired_cluster_is_stopped_only_on_request_and_last() {
     }
 }
 
+/// A log of format 11 can have a second `finish --remove-old`, which was rejected and has nobody's consent.
+#[test]
+fn only_an_entry_of_format_12_reopens_a_finished_operation() {
+    let mut steps = Gate::new().operation().plan.steps.clone();
+    for (id, finish) in [("stop", Finish::StopNew), ("port", Finish::TakePort), ("remove", Finish::RemoveOld)]
+    {
+        steps.push(crate::plan::PlannedStep { finish, ..step(id, "h", "h:1", &[]) });
+    }
+    let mut gate = Gate(started(steps));
+    run_to_rest(&mut gate.0, "c-1");
+    let attempt = gate.begin(5, Side::New);
+    gate.traffic(5, Kind::Decide, attempt).unwrap();
+    gate.traffic(5, Kind::Done, attempt).unwrap();
+    let late = r#"true, "is_late": true"#;
+    for (remove, is_accepted, is_removed) in
+        [("false", true, false), ("true", false, false), (late, true, true), (late, false, true)]
+    {
+        let entry = format!(
+            r#"{{"kind": "finish", "operation": "c-1", "decommission": false, "takeover": {{"take_port": false, "remove_old": {remove}}}}}"#
+        );
+        let command: Command = serde_json::from_str(&entry).unwrap();
+        assert_eq!((command.version() == 14, gate.apply(5, command).is_ok()), (remove == late, is_accepted));
+        run_to_rest(&mut gate.0, "c-1");
+        gate.0 = State::restore(&gate.0.snapshot().unwrap()).unwrap();
+        assert_eq!(gate.operation().steps["remove"].state == StepState::Done, is_removed, "{remove}");
+    }
+}
+
 /// A host of the retired cluster is permanently lost. That must not block `finish --decommission`,
 /// whatever had run on the host.
 #[test]

@@ -1,0 +1,85 @@
+//! Poolers and balancers join and leave an operation while it stays ready for switchover. One whose step fails leaves again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use pgleap_proto::step::action::Kind;
+use pgleap_proto::{Code, Diagnostic};
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Status, StepRecord, StepState};
+use super::transition::{EntryContext, note};
+use super::{Side, Verb};
+use crate::plan::PlannedStep;
+
+/// What `fleet apply` changes in an operation.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RouteChange {
+    /// The steps of all poolers and balancers from now on. Those that the plan has stay as they are.
+    pub steps: Vec<PlannedStep>,
+    /// Their hosts that other clusters use too.
+    pub shared_hosts: BTreeSet<String>,
+}
+
+pub(super) fn change(operation: &mut Operation, change: &RouteChange) -> Result<(), Diagnostic> {
+    let refusal = |message: &str| Err(Diagnostic::new(Code::ClusterDefinitionInUse, message));
+    let (traffic, topology) = (&mut operation.traffic, operation.plan.traffic_topology());
+    let added = Vec::from_iter(change.steps.iter().filter(|step| operation.plan.step(&step.id).is_none()));
+    let leaders = [Side::Old, Side::New].map(|side| topology.as_ref()?.party(side));
+    for step in &added {
+        match &step.action.kind {
+            Some(Kind::StagePooler(stage))
+                if stage.writer == traffic.writer.message()
+                    && [&stage.old_leader, &stage.new_leader] == leaders.each_ref() => {}
+            Some(Kind::StageBalancer(_)) if traffic.writer == Side::Old => {}
+            Some(Kind::StageBalancer(_)) => {
+                return refusal("a balancer can be added only while the old cluster accepts writes");
+            }
+            _ => return refusal("a primary has changed meanwhile"),
+        }
+        if operation.abandoned.contains(&step.host) {
+            return refusal(&format!("host {} has been abandoned", step.host));
+        }
+    }
+    let plan = Arc::make_mut(&mut operation.plan);
+    let removed = plan
+        .steps
+        .iter()
+        .filter(|step| step.is_route() && change.steps.iter().all(|kept| kept.id != step.id));
+    traffic.routes.extend(removed.map(|step| (step.id.clone(), Verb::Undo)));
+    for step in added {
+        traffic.routes.insert(step.id.clone(), Verb::Do);
+        operation.steps.insert(step.id.clone(), StepRecord::default());
+        let retire = plan.steps.iter().position(|step| step.finish.ends().is_some());
+        plan.steps.insert(retire.unwrap_or(plan.steps.len()), step.clone());
+    }
+    plan.shared_hosts.extend(change.shared_hosts.iter().cloned());
+    Ok(())
+}
+
+/// Continues with the steps that have ended. A failed undo does not keep a pooler in the way of a rollback.
+pub(super) fn settle(operation: &mut Operation, entry: EntryContext<'_>) {
+    if operation.status != Status::Ready {
+        return;
+    }
+    for (id, verb) in std::mem::take(&mut operation.traffic.routes) {
+        let (Some(step), Some(record)) = (operation.plan.step(&id), operation.steps.get(&id)) else {
+            continue;
+        };
+        let is_gone = operation.is_abandoned(step) || verb == Verb::Undo && record.touched_at.is_none();
+        let next = match (&record.state, verb) {
+            (StepState::Done, Verb::Do) => continue,
+            (StepState::Undone | StepState::Failed { verb: Verb::Undo, .. }, _) => None,
+            _ if is_gone => None,
+            (StepState::Failed { .. }, _) => Some(Verb::Undo),
+            _ => Some(verb),
+        };
+        if let Some(next) = next {
+            operation.traffic.routes.insert(id, next);
+        } else {
+            Arc::make_mut(&mut operation.plan).steps.retain(|step| step.id != id);
+            operation.steps.remove(&id);
+            note(operation, entry, &id, "removed", "it no longer takes part in a switchover");
+        }
+    }
+}
