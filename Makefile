@@ -63,6 +63,9 @@ setup-neighbors:
 setup-backups:
 	tests/setup/packages.sh barman curl pgbackrest
 
+setup-zookeeper:
+	tests/setup/packages.sh default-jre-headless libzookeeper-java
+
 setup-hosts: setup build-tests
 	tests/setup/hosts.sh
 
@@ -92,6 +95,10 @@ major = $$(echo "$(OPTIONS)" | grep -oP -- '--$(1)[ =]+\K\S+' || echo $(2))
 playground:
 	@tests/setup/servers.sh $(call major,old,15) $(call major,new,18)
 	$(BUILD) --bin reaper --bin playground
+ifneq (,$(filter --patroni,$(OPTIONS)))
+	tests/setup/servers.sh patroni
+	tests/setup/hosts.sh
+endif
 	@$(CARGO) run --quiet --bin playground -- $(OPTIONS)
 
 # Without cargo, which would wait for any build that is running.
@@ -114,12 +121,13 @@ test-upgrades: setup-metrics
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
+test-patroni: setup-hosts setup-zookeeper
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
+test-all: lint setup-zookeeper setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
 	tests/nextest.sh default
 
 simulate: export SEEDS ?= 500
@@ -172,5 +180,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-quick setup-newest-major setup-metrics
+.PHONY: setup-quick setup-zookeeper setup-newest-major setup-metrics
 .PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 use indicatif::ProgressBar;
+use pgleap_common::quote::{ident, literal};
 use pgleap_common::units::count;
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckRequest, CheckSummary, Finding, FindingItem, check_event};
@@ -52,10 +53,13 @@ impl Check {
             if out.terminal && !out.json { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
         spinner.enable_steady_tick(Duration::from_millis(120));
         spinner.set_message("querying the agents");
-        let (mut summary, mut fixes) = (None, FixScript::default());
+        let (mut summary, mut fixes, mut restart) = (None, FixScript::default(), Restart::default());
         while let Some(event) = stream.try_next().await? {
             if out.json {
                 out.value(&event)?;
+            }
+            if let Some(check_event::Kind::Finding(finding)) = &event.kind {
+                restart.add(finding);
             }
             match event.kind {
                 Some(check_event::Kind::Finding(finding)) if self.fix_sql && !out.json => fixes.add(&finding),
@@ -74,7 +78,15 @@ impl Check {
         }
         spinner.finish_and_clear();
         if self.fix_sql && !out.json {
-            out.line(&fixes.script(if self.to.is_some() { "the cluster" } else { &self.cluster }))?;
+            if restart.is_needed {
+                out.line(&restart.script())?;
+            }
+            if !restart.is_needed || !fixes.0.is_empty() {
+                out.line(&fixes.script(if self.to.is_some() { "the cluster" } else { &self.cluster }))?;
+            }
+        }
+        if restart.is_needed {
+            out.notice(&restart.notice());
         }
         let summary = summary.ok_or_else(|| {
             Diagnostic::new(Code::CheckInterrupted, "the check was interrupted").with_hint("Run it again.")
@@ -103,6 +115,44 @@ impl Check {
         let plan = format!("pgleap plan {}", self.cluster);
         out.notice(&format!("next: {}", if next.is_empty() { &plan } else { next }));
         Ok(())
+    }
+}
+
+/// The settings of all findings, so that one restart is enough.
+#[derive(Debug, Default)]
+struct Restart {
+    settings: BTreeMap<String, String>,
+    /// Notes alone are not worth a restart.
+    is_needed: bool,
+}
+
+impl Restart {
+    fn add(&mut self, finding: &Finding) {
+        for (name, value) in &finding.settings {
+            self.is_needed |= finding.severity() >= Severity::Warning;
+            if self.settings.get(name).is_none_or(|known| known.parse::<u64>().ok() < value.parse().ok()) {
+                self.settings.insert(name.clone(), value.clone());
+            }
+        }
+    }
+
+    fn notice(&self) -> String {
+        let options =
+            String::from_iter(self.settings.iter().map(|(name, value)| format!(" -p {name}={value}")));
+        format!(
+            "one restart, standbys first, is enough for all settings; with Patroni: patronictl edit-config{options}   (without: see --fix-sql)"
+        )
+    }
+
+    fn script(&self) -> String {
+        let lines = self
+            .settings
+            .iter()
+            .map(|(name, value)| format!("ALTER SYSTEM SET {} = {};\n", ident(name), literal(value)));
+        format!(
+            "-- Without Patroni, set these on every node with psql -v settings=on, and restart it.\n\\if :{{?settings}}\n{}\\endif",
+            String::from_iter(lines)
+        )
     }
 }
 
@@ -228,6 +278,17 @@ mod tests {
         let many = render(&out, &finding("app", &["t1", "t2", "t3", "t4", "t5", "t6"]));
         assert!(many.contains("here: tables: 6\n           t1\n"), "{many}");
         assert_eq!(many.lines().count(), 7);
+    }
+
+    #[test]
+    fn one_restart_gets_the_highest_value_of_each_setting() {
+        let mut restart = Restart::default();
+        for (name, value) in [("slots", "9"), ("slots", "12"), ("slots", "10"), ("wal_level", "logical")] {
+            restart.add(&Finding { settings: [(name.into(), value.into())].into(), ..finding("", &[]) });
+        }
+        assert!(
+            restart.is_needed && restart.notice().contains("edit-config -p slots=12 -p wal_level=logical ")
+        );
     }
 
     #[test]

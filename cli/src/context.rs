@@ -78,6 +78,11 @@ impl Connection {
             file.context =
                 file.context.or_else(|| (!config_dir().join("tls").exists()).then(|| LOCAL.to_owned()));
         }
+        let has_certificate =
+            self.tls_dir.is_some() || environment.tls_dir.is_some() || config_dir().join("tls").exists();
+        if file.contexts.len() == 1 && !has_certificate {
+            file.context = file.context.or_else(|| file.contexts.keys().next().cloned());
+        }
         choose(self, environment, file, &home()).map_err(|error| error.context(path.display()).into())
     }
 

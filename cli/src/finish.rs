@@ -19,10 +19,10 @@ pub struct Finish {
     /// Also stop the servers of the cluster that does not accept writes; data directories are kept
     #[arg(long)]
     decommission: bool,
-    /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected, unless the members have poolers
+    /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected, unless the members have poolers. Also works after a finish
     #[arg(long)]
     take_port: bool,
-    /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds
+    /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds. Also works after a finish
     #[arg(long)]
     remove_old: bool,
     /// Major version to keep; required if writes never moved to the new cluster

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Monitor", &["status", "watch", "events", "logs", "web", "audit", "report"]),
     ("Control an operation", &["hold", "proceed", "database", "throttle", "retry", "cancel", "abandon"]),
     ("Verify and troubleshoot", &["validate", "diff", "statements", "resync", "evidence", "explain"]),
-    ("Administer pgleap", &["local", "serve", "members", "pki"]),
+    ("Administer pgleap", &["local", "prepare", "serve", "members", "pki"]),
     ("Other", &["completions", "manual", "version"]),
 ];
 

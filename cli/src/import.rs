@@ -77,7 +77,7 @@ impl Import {
         };
         let access = self.access(sources.config.as_ref())?;
         if let Some(first) = first {
-            self.query(&mut sources, first, &access).await?;
+            query(&mut sources, first, &access).await?;
         }
         let imported = discover(&sources).map_err(|error| error.context(&self.source))?;
         self.print(&imported, out)
@@ -128,22 +128,18 @@ impl Import {
     }
 
     fn access(&self, config: Option<&Config>) -> Result<Access, Failure> {
-        let of_file = |value: Option<&Option<String>>| value.cloned().flatten().map(PathBuf::from);
-        let ctl = config.map(|config| &config.ctl);
-        let cert = self.cert.clone().or_else(|| of_file(ctl.map(|ctl| &ctl.certfile)));
-        // Patroni reads the key from the certificate's file if no other file is named.
-        let key = self.key.clone().or_else(|| of_file(ctl.map(|ctl| &ctl.keyfile))).or_else(|| cert.clone());
+        let of_file = config.map(access_of).unwrap_or_default();
+        let cert = self.cert.clone().or(of_file.identity.map(|(cert, _)| cert));
+        let key = self
+            .key
+            .clone()
+            .or_else(|| config?.ctl.keyfile.as_ref().map(PathBuf::from))
+            .or_else(|| cert.clone());
         let login = match &self.user {
             Some(user) => Some((user.clone(), self.password()?)),
-            None => config
-                .filter(|config| !config.rest_user.is_empty())
-                .map(|config| (config.rest_user.clone(), config.rest_password.clone())),
+            None => of_file.login,
         };
-        Ok(Access {
-            ca: self.cacert.clone().or_else(|| of_file(ctl.map(|ctl| &ctl.cacert))),
-            identity: cert.zip(key),
-            login,
-        })
+        Ok(Access { ca: self.cacert.clone().or(of_file.ca), identity: cert.zip(key), login })
     }
 
     fn password(&self) -> Result<String, Failure> {
@@ -157,44 +153,51 @@ impl Import {
                 .into()
         })
     }
+}
 
-    /// Gets the list of members from the first one, then each member's status. Without a configuration file, the
-    /// first member must be reachable.
-    async fn query(&self, sources: &mut Sources, first: Address, access: &Access) -> Outcome {
-        let rest = Rest::new(first, access).map_err(|error| error.diagnostic())?;
-        let cluster = match rest.get::<Cluster>("/cluster").await {
-            Ok(cluster) => cluster,
-            Err(error) if sources.config.is_some() => {
-                let name = sources.config.as_ref().map(|config| config.name.clone()).unwrap_or_default();
-                sources.unreachable.insert(name, error.to_string());
-                return Ok(());
-            }
-            Err(error) => return Err(error.diagnostic().into()),
-        };
-        match rest.get::<Value>("/config").await {
-            Ok(dynamic) => sources.dynamic = Some(dynamic),
-            Err(error) => {
-                drop(sources.unreachable.insert("(dynamic configuration)".into(), error.to_string()))
-            }
+/// How `patronictl` connects to the REST API with this file.
+pub(super) fn access_of(Config { ctl, rest_user, rest_password, .. }: &Config) -> Access {
+    // Patroni reads the key from the certificate's file if no other file is named.
+    let identity =
+        ctl.certfile.as_ref().map(|cert| (cert.into(), ctl.keyfile.as_ref().unwrap_or(cert).into()));
+    let login = (!rest_user.is_empty()).then(|| (rest_user.clone(), rest_password.clone()));
+    Access { ca: ctl.cacert.as_ref().map(PathBuf::from), identity, login }
+}
+
+/// Gets the list of members from the first one, then each member's status. Without a configuration file, the
+/// first member must be reachable.
+pub(super) async fn query(sources: &mut Sources, first: Address, access: &Access) -> Result<(), Diagnostic> {
+    let rest = Rest::new(first, access).map_err(|error| error.diagnostic())?;
+    let cluster = match rest.get::<Cluster>("/cluster").await {
+        Ok(cluster) => cluster,
+        Err(error) if sources.config.is_some() => {
+            let name = sources.config.as_ref().map(|config| config.name.clone()).unwrap_or_default();
+            sources.unreachable.insert(name, error.to_string());
+            return Ok(());
         }
-        sources.cluster = Some(cluster.clone());
-        let requests = cluster.members.iter().map(|member| async {
-            let status = match member.api_url.parse::<Address>() {
-                Ok(address) => match Rest::new(address, access) {
-                    Ok(rest) => rest.get::<Status>("/patroni").await.map_err(|error| error.to_string()),
-                    Err(error) => Err(error.to_string()),
-                },
-                Err(error) => Err(error.to_string()),
-            };
-            (member.name.clone(), status)
-        });
-        let answers: BTreeMap<_, _> = futures::future::join_all(requests).await.into_iter().collect();
-        for (name, answer) in answers {
-            match answer {
-                Ok(status) => drop(sources.statuses.insert(name, status)),
-                Err(why) => drop(sources.unreachable.insert(name, why)),
-            }
-        }
-        Ok(())
+        Err(error) => return Err(error.diagnostic()),
+    };
+    match rest.get::<Value>("/config").await {
+        Ok(dynamic) => sources.dynamic = Some(dynamic),
+        Err(error) => drop(sources.unreachable.insert("(dynamic configuration)".into(), error.to_string())),
     }
+    sources.cluster = Some(cluster.clone());
+    let requests = cluster.members.iter().map(|member| async {
+        let status = match member.api_url.parse::<Address>() {
+            Ok(address) => match Rest::new(address, access) {
+                Ok(rest) => rest.get::<Status>("/patroni").await.map_err(|error| error.to_string()),
+                Err(error) => Err(error.to_string()),
+            },
+            Err(error) => Err(error.to_string()),
+        };
+        (member.name.clone(), status)
+    });
+    let answers: BTreeMap<_, _> = futures::future::join_all(requests).await.into_iter().collect();
+    for (name, answer) in answers {
+        match answer {
+            Ok(status) => drop(sources.statuses.insert(name, status)),
+            Err(why) => drop(sources.unreachable.insert(name, why)),
+        }
+    }
+    Ok(())
 }

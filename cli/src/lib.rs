@@ -2,7 +2,7 @@
 //!
 //! Data goes to stdout, everything else to stderr (`output`). The command line makes no decisions: every
 //! subcommand sends a request to the coordinator, except `serve`, `pki`, `explain`, `fleet import`,
-//! `local` and the `check` of a connection string.
+//! `local`, `prepare` and the `check` of a connection string.
 
 mod abandon;
 mod audit;
@@ -33,6 +33,7 @@ mod open_files;
 mod output;
 mod pki;
 mod plan;
+mod prepare;
 mod rehearse;
 mod rehearse_command;
 mod report;
@@ -326,6 +327,9 @@ enum Command {
     /// Set up or remove pgleap for the one server on this host
     #[command(subcommand)]
     Local(local::Local),
+    /// Steps of the Ansible playbook that prepares a Patroni cluster
+    #[command(subcommand)]
+    Prepare(prepare::Prepare),
     /// Run a coordinator
     Serve(serve::Serve),
     /// List, add or remove coordinators, or transfer leadership
@@ -364,6 +368,7 @@ async fn execute(cli: Cli, subcommand: &str, version: &str) -> ExitCode {
         Command::Serve(_) => Ok(cli.connection.for_service(environment)),
         // These need no coordinator.
         Command::Pki(_)
+        | Command::Prepare(_)
         | Command::Explain(_)
         | Command::Completions(_)
         | Command::Manual(_)
@@ -390,6 +395,7 @@ async fn run(command: Command, connection: &Connection, version: &str, out: &mut
         Command::Serve(args) => args.run(connection).await,
         Command::Convert(args) => args.run(connection, out).await,
         Command::Local(args) => args.run(out).await,
+        Command::Prepare(args) => args.run(out).await,
         Command::Pki(args) => args.run(out),
         Command::Fleet(args) => args.run(connection, out).await,
         Command::Check(args) => args.run(connection, out).await,

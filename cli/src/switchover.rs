@@ -156,7 +156,21 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
                 }
                 shown = text;
             }
-            (None, Some(last)) => return Ok(last),
+            (None, Some(last)) => {
+                for problem in status
+                    .problems
+                    .iter()
+                    .filter(|problem| last.decided && problem.code == Code::ClientPathBroken.to_string())
+                {
+                    out.notice(
+                        &out.paint(
+                            Tone::Bad,
+                            &format!("warning: {}\nhint: {}", problem.message, problem.cure),
+                        ),
+                    );
+                }
+                return Ok(last);
+            }
             (None, None) => return Err(no_switchover()),
         }
         poller.sleep().await;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what the scenarios on real hosts need: the tools for Debian systemd containers, Ansible,
-# pgleap's packages, and one root file system with sshd, PostgreSQL and etcd, over which each host mounts an overlay.
+# pgleap's packages, and one root file system with the software of a database host, over which each host mounts an overlay.
 # Run it after the build. An existing root is kept; delete it to have it created again.
 set -euo pipefail
 umask 022
@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
 . ./lib.sh
 
-recipe=2 # Increase it to have the root file system recreated.
+recipe=3 # Increase it to have the root file system recreated.
 require_debian 'its hosts are Debian systemd containers'
 if [ "$(id -u)" -ne 0 ]; then
     say 'containers require root: the tests on real hosts will be skipped'
@@ -17,6 +17,9 @@ fi
 
 ./packages.sh mmdebstrap systemd-container openssh-client iproute2
 ./ansible.sh >/dev/null
+# That of Debian 12 does not know PostgreSQL 18.
+pgbackrest=$(./newest.sh /usr/bin/pgbackrest)
+record PGLEAP_NEWEST_PGBACKREST "$pgbackrest"
 
 # mmdebstrap passes the number of a pipe to dash, which accepts only 0 to 9. The jobserver of make and the lock below would push it past that.
 without_inherited_descriptors() (
@@ -42,6 +45,8 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "recipe $recipe" ]; then
     logged 'create the root file system of the hosts' without_inherited_descriptors \
         mmdebstrap --variant=minbase --aptopt='Acquire::Retries "3"' \
         --include=systemd,systemd-sysv,dbus,python3,python3-apt,iproute2,openssh-server,rsync,polkitd,etcd-server,postgresql-15 \
+        --include=haproxy,patroni,pgbackrest,pgbouncer,python3-kazoo \
+        --customize-hook='chroot "$1" systemctl disable etcd haproxy patroni pgbouncer' \
         --customize-hook='chroot "$1" pg_dropcluster 15 main' \
         bookworm "$work" "$address"
     mv -T "$work" "$root"

@@ -15,7 +15,8 @@ use crate::harness::network::remove_namespaces;
 use crate::harness::postgres::{APP, PASSWORD, SUPERUSER, Server};
 use crate::harness::reap::reap;
 use crate::harness::{Fleet, eventually};
-use crate::scenario::{Options, Scenario};
+use crate::hosts::reference::Reference;
+use crate::scenario::Options;
 use crate::switching;
 
 /// Timeout for stopping the playground and removing its files.
@@ -51,6 +52,9 @@ pub struct Args {
     /// Set a parameter in the old cluster's postgresql.conf; can be repeated
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
+    /// Run three hosts with Patroni, HAProxy, PgBouncer and pgBackRest instead, without pgleap; needs root
+    #[arg(long, conflicts_with_all = ["old", "new", "coordinators", "no_traffic", "no_checksums", "settings"])]
+    pub patroni: bool,
     /// Stop the running playground
     #[arg(long)]
     pub stop: bool,
@@ -123,9 +127,8 @@ impl PlaygroundLock {
 
     /// Writes the file that tells a shell how to reach the fleet. The file also names the fleet's directory,
     /// so that a later run can remove it if this program is killed.
-    pub fn write_env(&self, scenario: &Scenario) -> Result<PathBuf> {
+    pub fn write_env(&self, text: &str) -> Result<PathBuf> {
         let path = env_file(&self.directory);
-        let text = env(&scenario.fleet)?;
         let temporary = path.with_extension("new");
         std::fs::write(&temporary, text)?;
         std::fs::rename(&temporary, &path)?;
@@ -196,7 +199,7 @@ async fn clear(directory: &Path) -> Result<bool> {
 }
 
 /// Returns the environment for a shell, as `export` lines.
-fn env(fleet: &Fleet) -> Result<String> {
+pub fn env(fleet: &Fleet) -> Result<String> {
     let path = |path: PathBuf| path.to_string_lossy().into_owned();
     let base = &fleet.base;
     let mut lines = vec![
@@ -212,7 +215,12 @@ fn env(fleet: &Fleet) -> Result<String> {
         lines.push((format!("{name}_DATA"), path(node.data_dir.clone())));
         lines.push((format!("{name}_BIN"), path(node.bin_dir.clone())));
     }
-    lines.push(("APP".to_owned(), application(fleet)?));
+    lines.push((
+        "APP".to_owned(),
+        application(
+            &fleet.pooled("shop").into_iter().next().unwrap_or_else(|| fleet.old.primary().direct("shop")),
+        )?,
+    ));
     let mut text = String::from("# Environment of the playground. This file is removed when it stops.\n");
     for (name, value) in lines {
         text.push_str(&format!("export {name}={}\n", shell(&value)));
@@ -227,16 +235,22 @@ fn superuser(node: &Server) -> String {
         ("host", &node.socket_dir.to_string_lossy()),
         ("port", &node.port.to_string()),
         ("user", SUPERUSER),
+        ("dbname", "shop"),
     ])
 }
 
-/// Returns how the application connects: through the first pooler, or to the old primary if there are no
-/// poolers.
-fn application(fleet: &Fleet) -> Result<String> {
-    let config = match fleet.pooled("shop").into_iter().next() {
-        Some(config) => config,
-        None => fleet.old.primary().direct("shop"),
-    };
+/// The same for the reference fleet.
+pub fn reference_env(fleet: &Reference) -> Result<String> {
+    let lab = shell(&fleet.hosts.directory.path().to_string_lossy());
+    let (writes, reads) =
+        (shell(&application(&fleet.config(false))?), shell(&application(&fleet.config(true))?));
+    Ok(format!(
+        "export LAB={lab}\nexport APP={writes} READS={reads} PATH=\"$LAB/bin:$PATH\"\nunset PGLEAP_COORDINATOR PGLEAP_TLS_DIR\n"
+    ))
+}
+
+/// Returns the application's connection string.
+fn application(config: &tokio_postgres::Config) -> Result<String> {
     let host = match config.get_hosts().first() {
         Some(tokio_postgres::config::Host::Tcp(host)) => host.clone(),
         other => bail!("the application connects over TCP, not to {other:?}"),

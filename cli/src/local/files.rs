@@ -32,7 +32,7 @@ pub(super) fn free_address(usual: u16) -> String {
 }
 
 /// The ports of Debian's clusters, including stopped ones.
-fn configured_ports() -> Vec<u16> {
+pub(crate) fn configured_ports() -> Vec<u16> {
     let listed = std::process::Command::new("pg_lsclusters")
         .arg("--no-header")
         .output()

@@ -21,6 +21,7 @@ use crate::client::request_id;
 use crate::context::{config_dir, home};
 use crate::output::Out;
 use crate::{Connection, Failure, import_postgres, text_file};
+pub(crate) use files::configured_ports;
 use server::Server;
 
 type Result<T> = std::result::Result<T, Failure>;

@@ -11,6 +11,8 @@ use anyhow::Result;
 use clap::Parser;
 use pgleap_tests::harness::connect;
 use pgleap_tests::harness::supervise::Supervisor;
+use pgleap_tests::hosts::impossible;
+use pgleap_tests::hosts::reference::{Reference, Stack};
 use pgleap_tests::playground::{self, Args, PlaygroundLock};
 use pgleap_tests::scenario::Scenario;
 use tokio::signal::unix::{SignalKind, signal};
@@ -66,6 +68,9 @@ async fn run(args: &Args) -> Result<()> {
 }
 
 async fn play(args: &Args, lock: &PlaygroundLock) -> Result<()> {
+    if args.patroni {
+        return play_reference(args, lock).await;
+    }
     let (old, new) = (args.old, args.new);
     let front = if args.no_traffic { "" } else { ", PgBouncer on two hosts, HAProxy" };
     say(&format!(
@@ -73,7 +78,7 @@ async fn play(args: &Args, lock: &PlaygroundLock) -> Result<()> {
     ))?;
     let mut scenario = Scenario::begin(args.options()).await?;
     scenario.fleet.passed();
-    let env = lock.write_env(&scenario)?;
+    let env = lock.write_env(&playground::env(&scenario.fleet)?)?;
     say(&guide(args, &env.display().to_string()))?;
     let clients = Arc::new(Clients::default());
     let writer =
@@ -81,6 +86,35 @@ async fn play(args: &Args, lock: &PlaygroundLock) -> Result<()> {
     let outcome = supervise(&mut scenario, &clients).await;
     writer.abort();
     outcome
+}
+
+async fn play_reference(args: &Args, lock: &PlaygroundLock) -> Result<()> {
+    if let Some(why) = impossible()? {
+        anyhow::bail!("--patroni needs containers: {why}");
+    }
+    say("Creating three hosts with PostgreSQL 15, Patroni, etcd, HAProxy, PgBouncer and pgBackRest.")?;
+    let fleet = Reference::boot(Stack::Current).await?;
+    let load = if args.rate > 0.0 { Some(fleet.load(args.rate).await?) } else { None };
+    say(&format!(
+        "
+The playground is ready. Keep this terminal visible, and run these commands as root in a second one:
+
+  . {}
+
+  ansible-playbook -i db1,db2,db3 pgleap.pgleap.prepare -e prepare_to=18
+  pgleap switchover shop
+  pgleap finish shop --take-port
+
+Log in with ssh db1, and connect with psql \"$APP\" or psql \"$READS\". Press Ctrl-C to remove the hosts.
+",
+        lock.write_env(&playground::reference_env(&fleet)?)?.display()
+    ))?;
+    let Some(load) = load else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let start = if std::io::stdout().is_terminal() { "\x1b[A\x1b[K" } else { "" };
+        say(&format!("{start}clients: {} commits, {} failed", load.acknowledged(), load.failed()))?;
+    }
 }
 
 /// The latest measurements of the clients.
@@ -171,7 +205,7 @@ Nodes n1 and n2 will run PostgreSQL {new}. Keep this terminal visible, and run t
                                           roll back to PostgreSQL {old} without losing writes
   pgleap cancel ledger --wait             undo the upgrade and restore the state before \"start\"
 
-To connect as a superuser, run psql \"$O1\" shop (or $O2, $N1, $N2). To connect as the application, run psql \"$APP\".
+To connect as a superuser, run psql \"$O1\" (or $O2, $N1, $N2). To connect as the application, run psql \"$APP\".
 You can kill -9 any process of the fleet at any time: it is restarted, and no committed transaction should be lost.
 Press Ctrl-C or run \"make playground-stop\" to stop the playground and remove its files.
 "

@@ -15,8 +15,9 @@ use super::process::Process;
 
 const RULES: &str = "local all,replication postgres,pgbouncer,replicator trust\nlocal all all scram-sha-256\n\
     host all all 127.0.0.1/32 scram-sha-256\nhost replication replicator 127.0.0.1/32 scram-sha-256\n";
-const AUTH_FUNCTION: &str = "CREATE FUNCTION public.secret_of(who text, OUT name, OUT text) SECURITY DEFINER LANGUAGE sql \
-    AS 'SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = who'";
+pub(crate) const AUTH_FUNCTION: &str = "CREATE FUNCTION public.secret_of(who text, OUT name, OUT text) SECURITY DEFINER LANGUAGE sql \
+    AS 'SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = who'; \
+    REVOKE ALL ON FUNCTION public.secret_of FROM PUBLIC; GRANT EXECUTE ON FUNCTION public.secret_of TO pgbouncer";
 
 /// The running processes.
 #[derive(Debug)]

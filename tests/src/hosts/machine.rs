@@ -153,6 +153,11 @@ impl Machine {
         // The machine's name becomes part of a network device's name. That must be short, and must differ
         // between two fleets.
         command.args(["--machine", &self.unique(bridge)]);
+        command.arg(format!(
+            "--bind={}:{}",
+            self.directory.with_file_name("shared").display(),
+            super::SHARED_DISK
+        ));
         command.args(self.shared.iter().map(|directory| format!("--bind-ro={}", directory.display())));
         command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console);
         self.power = Some(command.spawn().context("starting a container")?);

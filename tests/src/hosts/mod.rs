@@ -1,5 +1,5 @@
-//! Real hosts: Debian containers with systemd, each with its own address on a bridge. They contain only sshd
-//! and PostgreSQL's binaries.
+//! Real hosts: Debian containers with systemd, each with its own address on a bridge. They have the software of
+//! a database host, but only sshd runs.
 //!
 //! Each file system is an overlay over one base, which `tests/setup/hosts.sh` creates. It is mounted in a
 //! namespace that ends with the container. When this process dies, for whatever reason, the containers shut
@@ -9,6 +9,7 @@ mod machine;
 mod operator;
 pub mod patroni;
 mod playbook;
+pub mod reference;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,9 @@ pub use playbook::{AgentVars, Inventory, Recap};
 
 /// Timeout until sshd responds in a booting container.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A directory to which all hosts can write, like a network file system.
+const SHARED_DISK: &str = "/mnt/shared";
 
 /// Several containers on one bridge. This process is on the bridge too.
 #[derive(Debug)]
@@ -99,6 +103,7 @@ impl Hosts {
         let bridge = format!("pgl{number}br");
         // Overlays need a file system that supports them, which /tmp may not have.
         let directory = tempfile::Builder::new().prefix("pgleap-hosts-").tempdir_in("/var/tmp")?;
+        std::fs::create_dir(directory.path().join("shared"))?;
         let key = directory.path().join("key");
         run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
         let binaries = Binaries::find()?;
@@ -119,6 +124,9 @@ impl Hosts {
             .collect();
         // Share Patroni's Python environment too, because it works only at this path.
         shared.extend(patroni::environment(&hosts.binaries)?);
+        let pgbackrest = hosts.binaries.setting("PGLEAP_NEWEST_PGBACKREST");
+        shared
+            .extend(pgbackrest.and_then(|path| path.strip_suffix("/usr/bin/pgbackrest")).map(PathBuf::from));
         for (name, last) in names.iter().zip(2..) {
             let at = hosts.directory.path().join(name);
             let addresses = [format!("{net}.{last}"), format!("{net6}:{last}")];

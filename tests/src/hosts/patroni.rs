@@ -81,7 +81,7 @@ impl RestTls {
         Ok(RestTls { ca, issuer: Issuer::new(params, key) })
     }
 
-    fn bring(&self, machine: &Machine) -> Result<()> {
+    pub(super) fn bring(&self, machine: &Machine) -> Result<()> {
         let key = KeyPair::generate()?;
         let mut params = named(&machine.name)?;
         for address in [&machine.address, &machine.address6] {
@@ -154,7 +154,7 @@ pub fn configure(
     let unit = format!(
         "[Unit]\nDescription=Patroni\nAfter=network.target etcd.service\n[Service]\nUser=postgres\n\
          ExecStart={bin}/patroni {FILES}/patroni.yml\nKillMode=process\nTimeoutSec=60\nRestart=no\n\
-         [Install]\nArgsBy=multi-user.target\n"
+         [Install]\nWantedBy=multi-user.target\n"
     );
     machine.put("/etc/systemd/system/patroni.service", 0o644, &unit)?;
     machine.ssh("systemctl daemon-reload").map(drop)

@@ -5,6 +5,13 @@ use pgleap_tests::failovers::TIMEOUT;
 use pgleap_tests::harness::{Binaries, eventually, skip};
 use pgleap_tests::hosts::{Hosts, impossible};
 
+/// Its databases need more workers than the default, and `pgbench_history` has no key.
+const CLUSTER: &str = "pg_createcluster 15 main -o unix_socket_directories=/var/run/postgresql,/tmp; cd /etc/postgresql/15/main; \
+    printf 'work_mem = 9MB\\nold_snapshot_threshold = -1\\n' >conf.d/own.conf; echo 'OWN = 1' >>environment; pg_ctlcluster 15 main start; \
+    runuser -u postgres -- sh -c 'pgbench -i; for name in a b c d; do createdb $name; done'";
+const SETTINGS: &str = "cd /; runuser -u postgres -- psql -h /tmp -p 5432 -XAt -c 'SHOW cluster_name' -c 'SHOW max_worker_processes' \
+    -c 'SHOW work_mem' -c 'SHOW shared_buffers' | xargs";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn readme_commands_work_as_written() -> Result<()> {
     if let Some(why) = impossible()? {
@@ -18,7 +25,10 @@ async fn readme_commands_work_as_written() -> Result<()> {
             binaries.target_dir().join(format!("packages/{name}_{}-1_amd64.deb", env!("CARGO_PKG_VERSION")));
         host.copy(&package, &format!("/root/{name}.deb"))?;
     }
-    host.ssh(&format!("set -e; dpkg -i /root/*.deb; ln -s {}/.. /usr/lib/postgresql/18; pg_createcluster 15 main --start; cd /; runuser -u postgres -- sh -c 'pgbench -i && psql -c \"DROP TABLE pgbench_history\"'", binaries.postgres("18")?.display()))?;
+    host.ssh(&format!(
+        "set -e; dpkg -i /root/*.deb; ln -s {}/.. /usr/lib/postgresql/18; {CLUSTER}",
+        binaries.postgres("18")?.display()
+    ))?;
     let section =
         include_str!("../../../README.md").split_once("**Upgrade one server**").context("the section")?.1;
     for line in section.split("```").nth(1).context("the commands")?.trim().lines() {
@@ -28,6 +38,12 @@ async fn readme_commands_work_as_written() -> Result<()> {
     ensure!(Vec::from_iter(left.split_whitespace()) == ["inactive"; 2], "{left}");
     let query = "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -p 5432 -XAtc \"SELECT left(version(), 13), count(*) FROM pgbench_accounts\"";
     ensure!(host.ssh(query)?.trim() == "PostgreSQL 18|100000");
+    let (settings, listed) = (host.ssh(SETTINGS)?, host.ssh("runuser -u nobody -- pg_lsclusters -h 18")?);
+    ensure!(settings == "18/main 8 9MB 128MB" && listed.contains("main 5432"), "{settings}: {listed}");
+    host.ssh(
+        "set -e; cd /etc/postgresql/18/main; grep OWN environment; grep 'ready to accept' /var/log/postgresql/postgresql-18-main.log; \
+         sed -i s/9MB/7MB/ conf.d/own.conf; pg_conftool 18 main set shared_buffers 200MB; sync",
+    )?;
     hosts.power_off("h1")?;
     hosts.power_on("h1").await?;
     let found = eventually("the new server to start at boot", TIMEOUT, || async {
@@ -35,5 +51,7 @@ async fn readme_commands_work_as_written() -> Result<()> {
     })
     .await?;
     ensure!(found.trim() == "PostgreSQL 18|100000", "{found}");
+    let settings = hosts.machine("h1").ssh(SETTINGS)?;
+    ensure!(settings == "18/main 8 7MB 200MB", "{settings}");
     Ok(())
 }

@@ -45,12 +45,13 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
         "switchover main --accept direct-clients,materialized-views",
         "reverse main --accept direct-clients,materialized-views",
     );
+    let remove = "finish main --yes --remove-old --accept loss:uninspected:local";
     for line in [
         &[&setup, &setup, "check main"][..],
         &prepare,
         &["cancel main --yes --wait"],
         &prepare,
-        &[there, back, there, "finish main --yes --take-port --remove-old", "local remove"],
+        &[there, back, there, "finish main --yes", "finish main --yes --take-port", remove, "local remove"],
     ]
     .concat()
     {
@@ -59,6 +60,13 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
                 pgleap("local remove")
                     .await
                     .is_err_and(|error| format!("{error:#}").contains("has not ended"))
+            );
+        }
+        if line == remove {
+            let refused = pgleap("finish main --yes --remove-old").await;
+            ensure!(
+                refused.is_err_and(|error| format!("{error:#}").contains("loss:uninspected"))
+                    && old.data_dir.exists()
             );
         }
         pgleap(line).await?;

@@ -4,4 +4,4 @@
     name: pgleap-coordinator.service
     daemon_reload: true
     state: restarted
-  when: not (coordinator_started | default({})).changed | default(false)
+  when: coordinator_is_configured | default(true) and not (coordinator_started | default({})).changed | default(false)

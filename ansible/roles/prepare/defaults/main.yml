@@ -1,0 +1,9 @@
+---
+prepare_accept_warnings: false
+prepare_replica_identity: false
+prepare_backup: true
+prepare_replace: {}
+prepare_bin_dir: ""
+prepare_unit: ""
+prepare_context: ""
+prepare_packages: "{{ lookup('env', 'PWD') }}/target/packages"

@@ -1,0 +1,44 @@
+---
+argument_specs:
+  main:
+    short_description: Configures the side-by-side upgrade of a Patroni cluster
+    description:
+      - The playbooks `prepare` and `cleanup` run this role on all hosts of the inventory, or on those of `prepare_members`.
+    options:
+      prepare_to:
+        description: Major version to upgrade to.
+        type: int
+        required: true
+      prepare_accept_warnings:
+        description: Whether to start even if `pgleap check` reports warnings.
+        type: bool
+        default: false
+      prepare_replica_identity:
+        description: Whether to run the statements of `pgleap check --fix-sql` that rewrite no table.
+        type: bool
+        default: false
+      prepare_backup:
+        description: Whether pgBackRest takes a backup of the new cluster once it is ready for switchover.
+        type: bool
+        default: true
+      prepare_replace:
+        description: Texts in Patroni's configuration that differ for the new cluster, such as the path of its WAL archive.
+        type: dict
+        default: {}
+      prepare_bin_dir:
+        description: Directory of the new binaries. Defaults to that of the old ones, with the new version number.
+        type: str
+        default: ""
+      prepare_unit:
+        description: Patroni's unit, if several run on a host.
+        type: str
+        default: ""
+      prepare_context:
+        description: Name for `pgleap --context`. Defaults to that of the cluster.
+        type: str
+        default: ""
+      prepare_packages:
+        description: >-
+          Directory with pgleap's packages on the control host. Defaults to target/packages. Without any, the hosts'
+          repositories are used.
+        type: path

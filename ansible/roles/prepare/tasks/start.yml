@@ -1,0 +1,82 @@
+---
+- name: Apply the fleet file
+  delegate_to: localhost
+  become: false
+  run_once: true
+  block:
+    - name: Add the context of the command line
+      ansible.builtin.blockinfile:
+        path: "{{ prepare_home }}/config.toml"
+        create: true
+        mode: "0600"
+        marker: "# {mark} {{ prepare_names.context }}"
+        block: |
+          [contexts.{{ prepare_names.context }}]
+          coordinator = {{ prepare_addresses | map('regex_replace', '$', ':' ~ coordinator_port | default(7430)) | join(',') | to_json }}
+          tls_dir = {{ (certificates_dir ~ '/issued/operator-' ~ coordinator_operator | default('ansible')) | to_json }}
+      vars:
+        prepare_addresses: >-
+          {{ prepare_coordinators | map('extract', hostvars, 'coordinator_address') | map('regex_replace', '^(.*:.*)$', '[\1]') | list }}
+
+    - name: Write the fleet file
+      ansible.builtin.copy:
+        content: "{{ prepare_plan.fleet }}"
+        dest: "{{ certificates_dir }}/fleet.toml"
+        mode: "0644"
+
+    - name: Run pgleap fleet apply
+      ansible.builtin.command:
+        argv: "{{ prepare_pgleap + ['fleet', 'apply', certificates_dir ~ '/fleet.toml'] }}"
+      changed_when: true
+
+    - name: Get the statements that fix tables
+      ansible.builtin.command:
+        argv: "{{ prepare_pgleap + ['check', prepare_names.cluster, '--quick', '--fix-sql'] }}"
+      changed_when: false
+      failed_when: prepare_fixes.rc not in [0, 3]
+      register: prepare_fixes
+
+- name: Record that there may be an operation
+  ansible.builtin.copy:
+    content: "{{ prepare_names | to_json }}"
+    dest: /etc/pgleap/prepared.json
+    mode: "0644"
+
+- name: Give tables a replica identity
+  ansible.builtin.command:
+    argv: "{{ ['runuser', '-u', prepare_described.user, '--'] + prepare_member.psql }}"
+    stdin: "{{ prepare_fixes.stdout }}"
+    chdir: /
+  changed_when: true
+  when: prepare_replica_identity | bool and prepare_member.is_primary
+
+- name: Check and start
+  delegate_to: localhost
+  become: false
+  run_once: true
+  block:
+    - name: Run pgleap check
+      ansible.builtin.command:
+        argv: "{{ prepare_pgleap + ['check', prepare_names.cluster, '--quick'] }}"
+      changed_when: false
+      failed_when: false
+      register: prepare_check
+
+    - name: Show the findings
+      ansible.builtin.debug:
+        msg: >-
+          {{ (prepare_check.stdout | regex_replace(prepare_details, '\1')).splitlines()
+          + prepare_check.stderr_lines | reject('match', 'next:|nothing was') | list
+          + (['Fix the errors, then run this playbook again.'] if prepare_check.rc else [])
+          + (['To give tables without a key a replica identity, add -e prepare_replica_identity=true.'] if prepare_offers else [])
+          + (['To accept the warnings, add -e prepare_accept_warnings=true.'] if prepare_warns else []) }}
+      vars:
+        prepare_details: '(?m)^(note .*)(\n .*)*'
+        prepare_offers: "{{ 'REPLICA IDENTITY' in prepare_fixes.stdout and not prepare_replica_identity | bool }}"
+        prepare_warns: "{{ prepare_check.stdout is search('(?m)^warning') and not prepare_accept_warnings | bool }}"
+      failed_when: prepare_check.rc != 0 or prepare_warns
+
+    - name: Run pgleap start
+      ansible.builtin.command:
+        argv: "{{ prepare_pgleap + ['start', prepare_names.cluster] + (['--accept-warnings'] if prepare_accept_warnings | bool else []) }}"
+      changed_when: true

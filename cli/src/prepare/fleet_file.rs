@@ -1,0 +1,300 @@
+//! Describes each member, and combines the descriptions into a fleet file.
+
+use std::collections::BTreeSet;
+use std::net::TcpListener;
+use std::path::Path;
+
+use jiff::Timestamp;
+use pgleap_agent::error::{Result, WithContext};
+use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_core::fleet::parse_new;
+use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::member::Member;
+use super::{DIRECTORY, Input, clients, patroni_file, refusal};
+
+/// How many ports after those of the old member are candidates.
+const PORT_RANGE: usize = 100;
+
+/// Digests of the rules and of the settings outside Patroni's own file, and the settings that `ALTER SYSTEM` overrides in it.
+const FILES: &str = "WITH f AS (SELECT lower(name) AS name, setting, applied, sourcefile = current_setting('config_file') AS managed \
+      FROM pg_file_settings WHERE name !~ '^(data_directory|primary_|recovery_|restore_command)') \
+    SELECT (SELECT encode(sha256(textsend(array_agg((type, database, user_name, address, netmask, auth_method))::text)), 'hex') FROM pg_hba_file_rules), \
+      (SELECT encode(sha256(textsend(array_agg((name, setting) ORDER BY name)::text)), 'hex') FROM f WHERE applied AND NOT managed), \
+      (SELECT string_agg(name, ', ') FROM f JOIN f AS own USING (name) JOIN pg_settings s USING (name) \
+        WHERE f.applied AND NOT f.managed AND own.managed AND own.setting <> f.setting AND source <> 'command line')";
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Description {
+    name: String,
+    user: String,
+    /// Only its own directories are known.
+    cluster: ImportedCluster,
+    bin_dir: String,
+    used_ports: Vec<u16>,
+    /// The usual directories of the new version are in use, for example by the cluster that its package has created.
+    is_occupied: bool,
+    login: Value,
+    poolers: Vec<Value>,
+    has_session_pools: bool,
+    /// The roles that the replication role needs and lacks.
+    pub grants: BTreeSet<String>,
+    /// A digest of `pg_hba.conf` without its options. Empty if Patroni writes that from the member's own file.
+    rules: String,
+    /// A digest of the settings that Patroni does not write.
+    settings: Option<String>,
+    notes: Vec<String>,
+}
+
+pub(super) fn is_occupied(directory: &str) -> bool {
+    Path::new(directory).read_dir().is_ok_and(|mut entries| entries.next().is_some())
+}
+
+pub(super) async fn describe(member: &Member, input: &Input) -> Result<Description> {
+    let Member { node, config, file, dynamic, .. } = member;
+    if input.to <= node.major {
+        return Err(refusal(
+            format!("the cluster already runs PostgreSQL {}", node.major),
+            "Set prepare_to to a newer major version.",
+        ));
+    }
+    let sections = [(file, "raft"), (file, "kubernetes"), (file, "citus"), (dynamic, "standby_cluster")];
+    if let Some((_, key)) = sections.iter().find(|(all, key)| !all[key].is_null()) {
+        return Err(refusal(
+            format!("cannot generate a new cluster from a configuration with \"{key}\""),
+            "See docs/patroni.md.",
+        ));
+    }
+    let new = SameHosts { major: input.to, ..SameHosts::default() };
+    let given = Some(input.bin_dir.trim_end_matches('/').to_owned()).filter(|given| !given.is_empty());
+    let bin_dir = given
+        .or_else(|| new.versioned(&node.bin_dir, node.major))
+        .filter(|path| Path::new(path).join("pg_upgrade").exists());
+    let bin_dir = bin_dir.ok_or_else(|| {
+        refusal(
+            format!("could not find the binaries of PostgreSQL {}", input.to),
+            "Install them with your extensions, or set prepare_bin_dir to their directory.",
+        )
+    })?;
+
+    let poolers = clients::poolers(member)?;
+    let mut needed =
+        Vec::from_iter(poolers.iter().flat_map(|pooler| &pooler.local_auth_users).map(String::as_str));
+    needed.push("pg_read_all_data");
+    // Membership in a powerful role would give more than the right to read, which a replication role has anyway.
+    let lacking = "SELECT rolname::text FROM pg_roles r WHERE rolname::text = ANY ($1) AND NOT pg_has_role($2, r.oid, 'MEMBER') \
+        AND NOT EXISTS (SELECT FROM pg_roles s WHERE (s.rolsuper OR s.rolcreaterole) AND pg_has_role(r.oid, s.oid, 'MEMBER'))";
+    let grants = member
+        .session
+        .query(lacking, &[&needed, &config.replicator])
+        .await
+        .with_context(|| "could not read the privileges of the replication role")?;
+    let pooler = |pooler: &clients::Pooler| {
+        let installed = &pooler.installed;
+        let port =
+            installed.settings.get("listen_port").and_then(|port| port.parse::<u16>().ok()).unwrap_or(6432);
+        let mut keys = json!({"config": installed.files[0], "socket_dir": installed.socket_dir(), "port": port, "user": "pgbouncer"});
+        if !pooler.local_auth_users.is_empty() {
+            keys["remote_auth_user"] = json!(config.replicator);
+        }
+        keys
+    };
+    let mut login = json!({"user": config.replicator, "passfile": format!("{DIRECTORY}/pgpass")});
+    for key in
+        ["sslmode", "sslrootcert"].into_iter().filter(|key| !member.login("replication", key).is_empty())
+    {
+        login[key] = json!(member.login("replication", key));
+    }
+    let ports =
+        [u16::try_from(node.port).ok(), config.rest.as_ref().map(|rest| rest.port)].into_iter().flatten();
+    let is_used = |port: &u16| {
+        ["0.0.0.0", "::"].iter().any(|any| {
+            TcpListener::bind((*any, *port)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
+        })
+    };
+    let files = member
+        .session
+        .query_one(FILES, &[])
+        .await
+        .with_context(|| "could not read PostgreSQL's configuration")?;
+    let overridden = files.get::<_, Option<&str>>(2).map(|names| {
+        format!("warning: ALTER SYSTEM overrides Patroni's values of {names}, but the new cluster gets Patroni's; move them there")
+    });
+    Ok(Description {
+        settings: files.get(1),
+        rules: files.get::<_, Option<String>>(0).filter(|_| !config.has_hba).unwrap_or_default(),
+        name: config.name.clone(),
+        user: member.service.user.clone(),
+        cluster: member.cluster.clone(),
+        bin_dir,
+        used_ports: ports
+            .flat_map(|first| (first..u16::MAX).take(PORT_RANGE))
+            .filter(is_used)
+            .chain(crate::local::configured_ports())
+            .collect(),
+        is_occupied: [&config.data_dir, &config.config_dir]
+            .iter()
+            .any(|path| is_occupied(&new.directory(path, node.major))),
+        login,
+        poolers: poolers.iter().map(pooler).collect(),
+        has_session_pools: poolers.iter().any(|pooler| pooler.has_session_pools),
+        grants: grants.iter().map(|row| row.get(0)).collect(),
+        notes: [
+            clients::notes(member, &poolers),
+            patroni_file::notes(file, dynamic),
+            Vec::from_iter(overridden),
+        ]
+        .concat(),
+    })
+}
+
+/// The cluster with each member as it describes itself.
+fn combined(all: &[Description]) -> Result<(ImportedCluster, &Description)> {
+    let hint =
+        "The inventory, or the group in prepare_members, must list exactly the members of one cluster.";
+    let first = all.first().ok_or_else(|| refusal("there are no members", hint))?;
+    let mut cluster = first.cluster.clone();
+    for member in &mut cluster.members {
+        let own = all.iter().find_map(|one| {
+            one.cluster.members.iter().find(|own| own.name == one.name && own.rest == member.rest)
+        });
+        *member = own
+            .ok_or_else(|| {
+                refusal(
+                    format!("member {} of cluster {} is not in the inventory", member.name, cluster.scope),
+                    hint,
+                )
+            })?
+            .clone();
+    }
+    if all.len() != cluster.members.len() {
+        return Err(refusal(
+            format!("cluster {} has {} members, not {}", cluster.scope, cluster.members.len(), all.len()),
+            hint,
+        ));
+    }
+    let binaries = |one: &Description| (one.bin_dir.clone(), one.cluster.bin_dir.clone());
+    if let Some(other) = all.iter().find(|one| binaries(one) != binaries(first)) {
+        return Err(refusal(
+            format!("members {} and {} have their binaries in different directories", first.name, other.name),
+            "Use the same on all hosts.",
+        ));
+    }
+    Ok((cluster, first))
+}
+
+pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
+    let (all, context) = (&input.members, || "could not describe the cluster");
+    let (imported, first) = combined(all)?;
+    let new = SameHosts {
+        major: input.to,
+        // Its pooler then keeps the socket, and HAProxy its leader.
+        beside_primary: true,
+        used_ports: all.iter().flat_map(|one| one.used_ports.clone()).collect(),
+        suffix: if all.iter().any(|one| one.is_occupied) { "_new" } else { "" }.to_owned(),
+        ..SameHosts::default()
+    };
+    let mut file: Value =
+        toml::from_str(&toml_with(&imported, "Patroni", Some(&new))).with_context(context)?;
+    let cluster = &mut file["cluster"][0];
+    cluster["old"]["replication"] = first.login.clone();
+    if !PgVersion(imported.major).has(Feature::ReadAllData) {
+        cluster["old"]["rehearsal"] = first.login.clone();
+        cluster["old"]["rehearsal"]["user"] = json!(imported.superuser);
+    }
+    cluster["new"]["bin_dir"] = json!(first.bin_dir);
+    // A cancelled attempt leaves its keys in the DCS, and its WAL in the repository.
+    cluster["new"]["patroni"] = json!({"scope": format!("{}-{}-{}", imported.scope, input.to, now.strftime("%y%m%d%H%M")), "takeover": true});
+    let mut poolers = Vec::new();
+    for (at, member) in imported.members.iter().enumerate() {
+        let node = &cluster["old"]["node"][at];
+        for (mut keys, number) in
+            all.iter().filter(|one| one.name == member.name).flat_map(|one| one.poolers.clone()).zip(1..)
+        {
+            keys["member"] = node["name"].clone();
+            poolers.push(json!({"name": format!("{}-{number}", node["name"].as_str().unwrap_or_default()), "host": node["host"], "pgbouncer": keys}));
+        }
+    }
+    cluster["pooler"] = json!(poolers);
+    let mut notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes).map(String::as_str));
+    if all.iter().any(|one| one.has_session_pools) {
+        cluster["traffic"] = json!({"session_pools": "reconnect"});
+        notes.insert(
+            "note: PgBouncer pools sessions: each switchover and \"finish\" disconnects their clients",
+        );
+    }
+    if all.iter().any(|one| one.rules != first.rules) {
+        notes.insert("warning: the members have different rules in pg_hba.conf, but all new nodes get those of the leader");
+    }
+    if all.iter().any(|one| one.settings != first.settings) {
+        notes.insert("warning: the members have different settings outside Patroni, but all new nodes get those of the leader; move them to Patroni's files");
+    }
+    let text = toml::to_string(&file).with_context(context)?;
+    let cluster = parse_new(&text, "the generated fleet file").with_context(context)?.clusters.remove(0);
+    let nodes = cluster.new.nodes.iter().map(|node| {
+        format!(
+            "{}: PostgreSQL {} on port {} in {}, Patroni at {}",
+            node.host, input.to, node.port, node.data_dir, node.rest
+        )
+    });
+    let summary = Vec::from_iter(nodes.chain(notes.into_iter().map(str::to_owned)));
+    Ok(json!({"cluster": cluster.name, "fleet": text, "summary": summary}))
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_core::patroni::ImportedMember;
+
+    use super::*;
+
+    /// Each of the two members has its own directory, and assumes it for the other.
+    fn described(own: u16) -> Description {
+        let member = |number: u16| ImportedMember {
+            name: format!("DB.{number}"),
+            role: if number == 2 { "leader" } else { "replica" }.into(),
+            address: format!("10.0.0.{number}"),
+            port: 5432,
+            rest: format!("http://10.0.0.{number}:8008"),
+            data_dir: format!("/disk{own}/15/main"),
+            ..ImportedMember::default()
+        };
+        Description {
+            name: format!("DB.{own}"),
+            cluster: ImportedCluster {
+                scope: "Shop".into(),
+                major: 15,
+                bin_dir: "/15/bin".into(),
+                members: vec![member(1), member(2)],
+                ..ImportedCluster::default()
+            },
+            bin_dir: "/18/bin".into(),
+            used_ports: vec![5432 + own],
+            login: json!({"user": "r"}),
+            ..Description::default()
+        }
+    }
+
+    fn planned(members: &[u16]) -> Result<Value> {
+        plan(
+            &Input { to: 18, members: members.iter().copied().map(described).collect(), ..Input::default() },
+            Timestamp::UNIX_EPOCH,
+        )
+    }
+
+    #[test]
+    fn new_primary_is_beside_the_leader_on_a_port_that_is_free_everywhere() {
+        let summary = &planned(&[1, 2]).unwrap()["summary"];
+        assert_eq!(
+            summary[0],
+            "db.2: PostgreSQL 18 on port 5435 in /disk2/18/main, Patroni at http://10.0.0.2:8009"
+        );
+    }
+
+    #[test]
+    fn inventory_must_have_exactly_the_members() {
+        assert!(planned(&[1]).unwrap_err().message.contains("DB.2"));
+        assert!(planned(&[1, 2, 2]).is_err() && planned(&[]).is_err());
+    }
+}

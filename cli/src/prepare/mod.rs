@@ -1,0 +1,98 @@
+//! `pgleap prepare`: the steps of the playbooks `prepare` and `cleanup`. They read JSON on standard input and print
+//! JSON without secrets. On a member they start as root, and become Patroni's user before they read any of its files.
+
+mod clients;
+mod configure;
+mod fleet_file;
+mod member;
+mod patroni_file;
+mod pgbackrest;
+mod service;
+
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use pgleap_agent::error::{Result, StepError, WithContext};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::Outcome;
+use crate::output::Out;
+use member::Member;
+
+/// The generated files on each member. The playbook creates and removes the directory.
+const DIRECTORY: &str = "/etc/pgleap/new";
+/// The new cluster's Patroni until `finish`.
+const UNIT: &str = "pgleap-patroni.service";
+
+#[derive(Debug, Subcommand)]
+pub enum Prepare {
+    /// On a member: discover Patroni, PgBouncer and HAProxy
+    Describe,
+    /// Combine the descriptions of all members into a fleet file
+    Plan,
+    /// On a member: generate the files of the new Patroni and the agent's settings
+    Configure {
+        /// Only check that this is possible
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// On a member: revoke the privileges and remove the password that "configure" has added
+    Remove,
+}
+
+/// The variables of the playbook, and the results of earlier steps.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Input {
+    to: u32,
+    bin_dir: String,
+    unit: String,
+    replace: BTreeMap<String, String>,
+    members: Vec<fleet_file::Description>,
+    fleet: String,
+}
+
+impl Prepare {
+    pub(super) async fn run(self, out: &mut Out) -> Outcome {
+        let result = async {
+            if std::io::IsTerminal::is_terminal(&std::io::stdin()) {
+                return Err(refusal(
+                    "this is a step of a playbook",
+                    "Run \"ansible-playbook pgleap.pgleap.prepare\"; see docs/patroni.md.",
+                ));
+            }
+            let input: Input = serde_json::from_reader(std::io::stdin()).with_context(|| "invalid input")?;
+            let member = || Member::find(&input.unit);
+            match self {
+                Prepare::Describe => Ok(json!(fleet_file::describe(&member().await?, &input).await?)),
+                Prepare::Plan => fleet_file::plan(&input, jiff::Timestamp::now()),
+                Prepare::Configure { dry_run } => {
+                    configure::configure(&member().await?, &input, dry_run).await
+                }
+                Prepare::Remove => configure::remove(&member().await?).await.map(|()| json!({})),
+            }
+        };
+        Ok(out.value(&result.await.map_err(|error| error.diagnostic)?)?)
+    }
+}
+
+fn refusal(message: impl Into<String>, hint: impl Into<String>) -> StepError {
+    StepError::unspecified(message).with_hint(hint)
+}
+
+fn read(path: impl AsRef<std::path::Path>) -> Result<String> {
+    std::fs::read_to_string(&path)
+        .with_context(|| format!("could not read file \"{}\"", path.as_ref().display()))
+}
+
+/// Refuses text that would be more than one literal word in a unit, which root installs.
+fn word(text: &str) -> Result<&str> {
+    if text.chars().all(|c| c.is_alphanumeric() || "/_.,:=+@-".contains(c)) {
+        return Ok(text);
+    }
+    Err(refusal(
+        format!("{text:?} has a character that is special in a systemd unit"),
+        "Write the files yourself; see docs/patroni.md.",
+    ))
+}

@@ -1,0 +1,204 @@
+//! Gives the new cluster the same pgBackRest stanza in a subdirectory of each repository. Until `finish`, its
+//! environment overrides the options; then they are written to the configuration. So all commands stay as they are.
+
+use std::path::{Path, PathBuf};
+
+use pgleap_agent::config::IniOption;
+use pgleap_agent::error::{Result, WithContext};
+use pgleap_agent::host::program::Program;
+use pgleap_agent::patroni::takeover_files::section_of;
+use pgleap_proto::node::Node;
+
+use super::{read, refusal, word};
+
+const FILES: [&str; 2] = ["/etc/pgbackrest/pgbackrest.conf", "/etc/pgbackrest.conf"];
+const INCLUDES: &str = "/etc/pgbackrest/conf.d";
+const HINT: &str =
+    "Create a stanza for the new cluster, and name it with prepare_replace; see docs/patroni.md.";
+
+#[derive(Debug, Default)]
+pub(super) struct PgBackRest {
+    /// The program with the options that select the stanza.
+    pub command: String,
+    /// As `NAME=VALUE`.
+    pub environment: Vec<String>,
+    pub options: Vec<IniOption>,
+}
+
+/// `None` if the `archive_command` does not run pgBackRest. `directory` is unique to the new cluster.
+pub(super) fn discover(archive_command: &str, new: &Node, directory: &str) -> Result<Option<PgBackRest>> {
+    let words = Vec::from_iter(
+        archive_command
+            .split([' ', '='])
+            .map(|one| one.trim_matches(['"', '\'']))
+            .filter(|one| !one.is_empty()),
+    );
+    let Some(program) = words.iter().find(|one| Path::new(one).ends_with("pgbackrest")) else {
+        return Ok(None);
+    };
+    let option = |name: &str| words.windows(2).find(|pair| pair[0] == name).map(|pair| pair[1]);
+    let has_paths = words.iter().any(|one| {
+        ["--repo", "--spool", "--config-", "PGBACKREST_"].iter().any(|start| one.starts_with(start))
+    });
+    let stanza = option("--stanza").filter(|_| !has_paths);
+    let stanza = stanza.ok_or_else(|| {
+        refusal("archive_command names no stanza, or overrides the paths of pgBackRest's configuration", HINT)
+    })?;
+    let mut command = format!("{} --stanza={}", word(program)?, word(stanza)?);
+    let mut files = Vec::from_iter(
+        option("--config").or(FILES.into_iter().find(|file| Path::new(file).exists())).map(PathBuf::from),
+    );
+    match option("--config") {
+        Some(file) => command += &format!(" --config={}", word(file)?),
+        None => {
+            let included =
+                Path::new(INCLUDES).read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+            files.extend(included.filter(|file| file.extension().is_some_and(|end| end == "conf")));
+        }
+    }
+    let mut all = Vec::new();
+    for file in files {
+        all.extend(parse(&read(&file)?, &file.canonicalize().unwrap_or(file)));
+    }
+    Ok(Some(PgBackRest { command, ..adapt(&all, stanza, new, directory)? }))
+}
+
+impl PgBackRest {
+    /// Fails if it does not know the new version, by creating a stanza for an empty cluster.
+    pub async fn check_version(&self, new: &Node) -> Result<()> {
+        let Some((program, _)) = self.command.split_once(' ') else { return Ok(()) };
+        let scratch =
+            tempfile::tempdir_in("/tmp").with_context(|| "could not create a temporary directory")?;
+        let at = |option: &str, name: &str| format!("--{option}={}/{name}", scratch.path().display());
+        Program::new(format!("{}/initdb", new.bin_dir))
+            .args([&at("pgdata", "data"), "--no-sync"])
+            .run()
+            .await?;
+        let paths = [at("pg1-path", "data"), at("repo1-path", "repository"), at("lock-path", "lock")];
+        let create = ["--no-config", "--no-online", "--log-level-file=off", "--stanza=test", "stanza-create"];
+        Program::new(program).args(paths).args(create).run().await.map(drop).map_err(|error| {
+            error
+                .context(format!("pgBackRest cannot back up PostgreSQL {}", new.major))
+                .with_hint("Update pgBackRest.")
+        })
+    }
+}
+
+fn parse(text: &str, file: &Path) -> Vec<IniOption> {
+    let mut section = "";
+    let option = |line| {
+        section = section_of(line).unwrap_or(section);
+        let (name, value) = line.trim().split_once('=').filter(|(name, _)| !name.starts_with('#'))?;
+        Some(IniOption {
+            file: file.to_owned(),
+            section: section.to_owned(),
+            name: name.trim().to_owned(),
+            value: value.trim().to_owned(),
+        })
+    };
+    text.lines().filter_map(option).collect()
+}
+
+fn adapt(all: &[IniOption], stanza: &str, new: &Node, directory: &str) -> Result<PgBackRest> {
+    let own = Vec::from_iter(
+        all.iter()
+            .filter(|one| ["global", stanza].contains(&one.section.split(':').next().unwrap_or_default())),
+    );
+    // The first two run on other hosts, and the others are former names.
+    let is_unsupported = |name: &str| {
+        name.starts_with("repo") && name.ends_with("-host")
+            || ["pg1-host", "repo-path", "pg-path", "db-path"].contains(&name)
+    };
+    if let Some(one) = own.iter().find(|one| {
+        is_unsupported(&one.name)
+            || one.section.contains(':') && one.name.starts_with("repo") && one.name.ends_with("-path")
+    }) {
+        return Err(refusal(
+            format!(
+                "cannot derive a repository from a pgBackRest configuration with {} in [{}]",
+                one.name, one.section
+            ),
+            HINT,
+        ));
+    }
+    let find = |name: &str| {
+        own.iter().filter(|one| one.name == name).max_by_key(|one| one.section != "global").copied()
+    };
+    let first = find("pg1-path")
+        .ok_or_else(|| refusal(format!("pgBackRest's stanza {stanza} has no pg1-path"), HINT))?;
+    let subdirectory = |name: String, default: &str| {
+        let before = find(&name).map_or(default, |one| &one.value).trim_end_matches('/');
+        // An earlier upgrade has left such a directory.
+        let parent = before
+            .rsplit_once("/postgresql-")
+            .filter(|(_, end)| end.contains('-') && end.chars().all(|c| c.is_ascii_digit() || c == '-'));
+        // Other stanzas keep the global value.
+        let place = find(&name)
+            .filter(|one| own.len() == all.len() || !one.section.starts_with("global"))
+            .unwrap_or(first);
+        IniOption {
+            name,
+            value: format!("{}/{directory}", parent.map_or(before, |(parent, _)| parent)),
+            ..place.clone()
+        }
+    };
+    let numbers = |prefix: &str| {
+        std::collections::BTreeSet::from_iter(
+            own.iter()
+                .filter_map(|one| one.name.strip_prefix(prefix)?.split('-').next()?.parse::<u16>().ok()),
+        )
+    };
+    let repositories = Some(numbers("repo")).filter(|all| !all.is_empty()).unwrap_or([1].into());
+    let mut options = Vec::from_iter(
+        repositories.iter().map(|number| subdirectory(format!("repo{number}-path"), "/var/lib/pgbackrest")),
+    );
+    // The spool directory says which segments are archived, and both clusters use the same names.
+    options.push(subdirectory("spool-path".to_owned(), "/var/spool/pgbackrest"));
+    let mut environment = vec![format!(
+        "PGBACKREST_LOCK_PATH={}",
+        subdirectory("lock-path".to_owned(), "/tmp/pgbackrest").value
+    )];
+    for number in numbers("pg") {
+        options.extend(
+            find(&format!("pg{number}-path"))
+                .map(|one| IniOption { value: new.data_dir.clone(), ..one.clone() }),
+        );
+        environment.push(format!("PGBACKREST_PG{number}_PORT={}", new.port));
+    }
+    environment.extend(
+        options
+            .iter()
+            .map(|one| format!("PGBACKREST_{}={}", one.name.to_uppercase().replace('-', "_"), one.value)),
+    );
+    options.retain(|one| one.name != "spool-path" || find("archive-async").is_some());
+    Ok(PgBackRest { command: String::new(), environment, options })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(text: &str) -> Result<String> {
+        let new = Node { data_dir: "/18".into(), ..Node::default() };
+        let found = adapt(&parse(&format!("{text}\n[a]\npg1-path = /15"), "/f".as_ref()), "a", &new, "new")?;
+        Ok(found.options.iter().map(|one| format!("[{}] {}={} ", one.section, one.name, one.value)).collect())
+    }
+
+    #[test]
+    fn every_repository_gets_a_subdirectory_and_other_stanzas_keep_theirs() {
+        for (text, expected) in [
+            ("", "[a] repo1-path=/var/lib/pgbackrest/new"),
+            (
+                "[global]\nrepo1-path=/r/postgresql-15-2401\n#repo3-path=/x\nrepo2-path=/",
+                "[global] repo1-path=/r/new [global] repo2-path=/new",
+            ),
+            (
+                "[global]\nrepo1-path=/r\narchive-async=y\n[b]\npg1-path=/b",
+                "[a] repo1-path=/r/new [a] spool-path=/var/spool/pgbackrest/new",
+            ),
+        ] {
+            assert_eq!(options(text).unwrap(), format!("{expected} [a] pg1-path=/18 "));
+        }
+        assert!(options("[global]\nrepo1-host=backup").unwrap_err().message.contains("repo1-host"));
+    }
+}
