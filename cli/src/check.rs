@@ -39,8 +39,13 @@ impl Check {
         let mut stream = match (super::import_postgres::is_connection_string(&self.cluster), self.to) {
             (false, None) => connection.open().await?.check(request).await?.into_inner().boxed(),
             (true, Some(to)) => {
-                let events =
+                let mut events =
                     super::check_server::events(&self.cluster, to).await.map_err(|error| error.diagnostic)?;
+                // The errors come last, where they stay on the screen.
+                events.sort_by_key(|event| match &event.kind {
+                    Some(check_event::Kind::Finding(finding)) if !out.json => finding.severity(),
+                    _ => Severity::Error,
+                });
                 futures::stream::iter(events).map(Ok).boxed()
             }
             _ => {
@@ -66,7 +71,10 @@ impl Check {
                 Some(check_event::Kind::Finding(finding))
                     if !out.json && (self.all || finding.severity() != Severity::Ok) =>
                 {
-                    let text = render(out, &finding);
+                    let mut text = render(out, &finding);
+                    if self.to.is_some() && !self.all && finding.severity() == Severity::Note {
+                        text = brief(&text);
+                    }
                     spinner.suspend(|| out.line(&text))?;
                 }
                 Some(check_event::Kind::Log(log)) => {
@@ -208,6 +216,16 @@ fn conninfo(database: &str) -> String {
 
 /// If a finding has more items than this, each is printed on its own line.
 const MAX_INLINE_ITEMS: usize = 5;
+
+/// The start of a note.
+fn brief(text: &str) -> String {
+    const MAX_WORDS: usize = 40;
+    let first = text.lines().next().unwrap_or_default();
+    first
+        .match_indices(' ')
+        .nth(MAX_WORDS)
+        .map_or_else(|| first.to_owned(), |(at, _)| format!("{} … (see --all)", &first[..at]))
+}
 
 fn render(out: &Out, finding: &Finding) -> String {
     let label = match finding.severity() {

@@ -99,10 +99,17 @@ impl Import {
         if self.borrow && (imported.without_patroni || imported.members.len() < 2) {
             return Err(Diagnostic::unspecified("--borrow requires a Patroni cluster with a standby").into());
         }
-        let new = self.to.map(|major| SameHosts { major, borrow: self.borrow, ..SameHosts::default() });
+        // Pigsty's HAProxy services, and the usual health_listen.
+        let used_ports =
+            if imported.without_patroni { Vec::new() } else { vec![5433, 5434, 5436, 5438, 8009] };
+        let new =
+            self.to.map(|major| SameHosts { major, used_ports, borrow: self.borrow, ..SameHosts::default() });
         out.line(toml_with(imported, source, new.as_ref()).trim_end())?;
         for note in &imported.notes {
             out.notice(&format!("note: {note}"));
+        }
+        if !imported.without_patroni {
+            out.notice("note: passfile must not be the file in postgresql.pgpass, which Patroni overwrites");
         }
         let missing = if new.is_some() { "the poolers" } else { "[fleet] and the new cluster" };
         out.notice(&format!("next: review the output, add {missing}, then run \"pgleap fleet apply FILE\""));

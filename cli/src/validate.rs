@@ -167,8 +167,12 @@ fn rows(out: &Out, nodes: &ComparedNodes, output: &ValidatedOutput) -> Vec<Strin
     let ComparedNodes { writer, follower } = nodes;
     let same = output.tables.saturating_sub(output.differing.len() as u64);
     lines.push(format!(
-        "{}       {same} of {} identical on {writer} and {follower}; {} compared",
-        out.paint(if output.differing.is_empty() { Tone::Good } else { Tone::Dim }, "same"),
+        "{}      {same} of {} identical on {writer} and {follower}; {} compared",
+        if output.differing.is_empty() {
+            out.paint(Tone::Good, "same ")
+        } else {
+            out.paint(Tone::Dim, "total")
+        },
         count(output.tables, "table", "tables"),
         count(output.rows, "row", "rows")
     ));
@@ -223,7 +227,7 @@ mod tests {
 DIFFERENT  app: public.orders: 3 rows
            key (…): missing on n1
 note       app: x
-same       8 of 9 tables identical on o1 and n1; 1000 rows compared";
+total      8 of 9 tables identical on o1 and n1; 1000 rows compared";
         assert_eq!(rows(&out, &nodes, &output).join("\n"), expected);
         let damaged = vec![DamagedIndex {
             database: "app".into(),

@@ -227,11 +227,18 @@ impl View {
                 } else {
                     String::new()
                 };
+            let is_finish =
+                matches!(operation.state(), Some(OperationState::Finishing | OperationState::Finished));
+            let state = match step.state() {
+                Some(StepState::Undoing) if is_finish => "cleaning",
+                Some(StepState::Undone) if is_finish => "cleaned",
+                _ => &step.state,
+            };
             let message = if step.message.is_empty() { String::new() } else { format!("  {}", step.message) };
             out.line(&format!(
                 "{}  {:<8} {}  {}{took}{message}",
                 operation.cluster,
-                step.state,
+                state,
                 step.title,
                 out.paint(Tone::Dim, &format!("on {}", step.host))
             ))?;

@@ -195,7 +195,7 @@ impl TlsError {
             )
             .with_hint(
                 "Issue a certificate with \"pgleap pki issue\", or specify its directory with \
-                     --tls-dir.",
+                     --tls-dir. After \"pgleap local setup\", run pgleap as the same user.",
             ),
             Self::Unusable { path, why } => Diagnostic::new(
                 Code::InvalidClientCertificate,

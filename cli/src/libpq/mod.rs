@@ -50,7 +50,13 @@ impl Login {
             (Login { parameters, modes, tls: MakeRustlsConnect::new(tls), user, index: 0 }, Vec::new());
         for index in 0..hosts {
             login.index = index;
-            errors.push(match login.connect(&database).await {
+            let mut connected = login.connect(&database).await;
+            // The library has no code for this error.
+            if connected.as_ref().is_err_and(|error| error.message.ends_with("password missing")) {
+                login.parameters.prompt(&login.user).map_err(StepError::unspecified)?;
+                connected = login.connect(&database).await;
+            }
+            errors.push(match connected {
                 Ok(session) if !pgleap_agent::pg::sql::in_recovery(&session).await? => {
                     return Ok((login, session));
                 }

@@ -57,6 +57,26 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
+    /// Asks for the password on a terminal. Otherwise the error says how to supply it.
+    pub fn prompt(&mut self, user: &str) -> Result<(), String> {
+        let file = self.path("passfile", ".pgpass");
+        let cause = if file.metadata().is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
+            format!("password file \"{}\" is ignored, because it has group or world access", file.display())
+        } else {
+            format!("neither PGPASSWORD nor \"{}\" has it", file.display())
+        };
+        let (terminal, error) =
+            (console::Term::stderr(), format!("the server requires a password, but {cause}"));
+        if !std::io::IsTerminal::is_terminal(&std::io::stdin()) || !terminal.is_term() {
+            return Err(error);
+        }
+        let typed = terminal
+            .write_str(&format!("{error}\nPassword for user {user}: "))
+            .and_then(|()| terminal.read_secure_line());
+        self.0.insert("password".to_owned(), typed.map_err(|_| error)?);
+        Ok(())
+    }
+
     /// The path in a parameter, or its default in the home directory.
     pub fn path(&self, name: &str, default: &str) -> PathBuf {
         self.get(name).map_or_else(|| home().join(default), PathBuf::from)

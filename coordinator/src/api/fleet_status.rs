@@ -37,7 +37,8 @@ pub(super) fn place(
     }
     status.idle = match operation.status {
         Lifecycle::Running => operation.held().is_some() && runnable(operation).is_empty(),
-        Lifecycle::Ready | Lifecycle::Stopped(_) => true,
+        Lifecycle::Ready => !operation.plan.steps.iter().any(|step| operation.is_converting(step)),
+        Lifecycle::Stopped(_) => true,
         _ => !operation.is_active(),
     };
     if operation.status == Lifecycle::Queued {

@@ -442,13 +442,13 @@ fn illegal(operation: &Operation, command: &Command) -> Rejection {
         (_, C::Retry { .. }) => error("only a stopped operation can be retried"),
         (_, C::Redirected { .. } | C::FailoverAdopted { .. }) => error("cannot adopt another primary now"),
         (_, C::StepStarted { step, .. }) => error(&format!("cannot start step \"{step}\"")),
-        (Status::Switching, C::BeginSwitchover { .. }) => {
+        (Status::Switching, C::BeginSwitchover { .. } | C::TakeToken { .. }) => {
             Diagnostic::new(Code::AlreadySwitched, "a switchover is already in progress")
         }
         (Status::Switching, C::SetReads { .. } | C::Finish { .. }) => {
             error("a switchover is in progress").with_hint("Wait for it to complete.")
         }
-        (_, C::BeginSwitchover { .. }) => {
+        (_, C::BeginSwitchover { .. } | C::TakeToken { .. }) => {
             Diagnostic::new(Code::NotReadyForSwitchover, "cannot switch over until every step is done")
         }
         (_, C::SetReads { .. }) => error("cannot switch reads until every step is done"),

@@ -62,6 +62,7 @@ async fn needs_only_a_login() -> Result<()> {
         (format!("service=db sslmode=require sslrootcert={home}/other.crt"), 1, "invalid peer certificate"),
         ("service=db sslmode=verify-ca".to_owned(), 1, "root.crt"),
         ("service=db password=s3cret".to_owned(), 1, "password authentication failed"),
+        ("service=db passfile=/etc/passwd".to_owned(), 1, "group or world access"),
         ("service=db require_auth=gss".to_owned(), 1, "not supported"),
         (format!("service=db port={standby}"), 1, "is a standby"),
     ] {
