@@ -20,27 +20,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     .map(|name| format!("proto/pgleap/{name}.proto"));
     println!("cargo::rerun-if-changed=proto");
     let descriptors = protox::compile(&files, ["proto"])?;
-    tonic_prost_build::configure()
+    // Plans without these fields stay as earlier releases store them.
+    let omitted: [(&str, &[&str]); 4] = [
+        ("Option::is_none", &["CloneNode.neighbor", "PgBouncer.member"]),
+        ("String::is_empty", &[".pgleap.node.v1.Node.wal_dir"]),
+        ("Vec::is_empty", &["TakePort.poolers", "TakePort.old_members", "Member.later"]),
+        (
+            "std::ops::Not::not",
+            &[
+                "Subscribe.resumes",
+                "StagePooler.keeps_original",
+                "TakePort.rest_port",
+                "Node.swaps_port",
+                "StageBalancer.on_new",
+                "ConvertMember.pauses_old",
+            ],
+        ),
+    ];
+    let mut builder = tonic_prost_build::configure();
+    for (test, fields) in omitted {
+        for field in fields {
+            builder = builder.field_attribute(field, format!("#[serde(skip_serializing_if = \"{test}\")]"));
+        }
+    }
+    builder
         // The coordinator stores actions and outputs in its log, and `--json` prints replies.
         .type_attribute(".", "#[derive(serde::Serialize, serde::Deserialize)]")
         .message_attribute(".", "#[serde(default)]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
-        // Plans without it stay as earlier releases store them.
-        .field_attribute("CloneNode.neighbor", "#[serde(skip_serializing_if = \"Option::is_none\")]")
-        .field_attribute(
-            ".pgleap.node.v1.Node.wal_dir",
-            "#[serde(skip_serializing_if = \"String::is_empty\")]",
-        )
-        .field_attribute("Subscribe.resumes", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
-        .field_attribute("PgBouncer.member", "#[serde(skip_serializing_if = \"Option::is_none\")]")
-        .field_attribute(
-            "StagePooler.keeps_original",
-            "#[serde(skip_serializing_if = \"std::ops::Not::not\")]",
-        )
-        .field_attribute("TakePort.poolers", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
-        .field_attribute("TakePort.rest_port", "#[serde(skip_serializing_if = \"std::ops::Not::not\")]")
-        .field_attribute("TakePort.old_members", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         .boxed("PgBouncer.member")
         .compile_fds(descriptors)?;
     Ok(())

@@ -35,6 +35,9 @@ pub struct AgentConfig {
     /// The largest table or database that is saved before it is replaced.
     #[serde(default, deserialize_with = "size")]
     pub max_saved_size: Option<u64>,
+    /// For a data directory: the file whose change makes a systemd path unit start the distribution's service for it.
+    #[serde(default)]
+    pub start_triggers: BTreeMap<String, PathBuf>,
     /// `[[patroni]]`: how to reach a protected REST API of a Patroni, and how to start a Patroni that takes
     /// over a new node.
     #[serde(default)]
@@ -279,6 +282,7 @@ impl AgentConfig {
             health_listen: None,
             agent_check_listen: None,
             max_saved_size: None,
+            start_triggers: BTreeMap::new(),
             patroni: Vec::new(),
             hook: Vec::new(),
             archive: Vec::new(),

@@ -1,11 +1,14 @@
 //! `pgleap switchover` and `pgleap reverse`: move writes, and wait until that has succeeded or is aborted.
 
+use std::time::Duration;
+
 use clap::Args;
+use pgleap_agent::wait::Wait;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{
     LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply, TrySwitchoverRequest,
 };
-use pgleap_proto::states::SwitchoverStage;
+use pgleap_proto::states::{OperationState, SwitchoverStage};
 use pgleap_proto::traffic::Side;
 use pgleap_proto::{Code, Diagnostic};
 
@@ -13,6 +16,9 @@ use super::client::request_id;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, watch};
 use pgleap_core::codes::with_code;
+
+/// How long the command waits afterwards for the first check of the client path.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct Switchover {
@@ -139,7 +145,7 @@ impl Switchover {
 
 /// Waits for the end of the switchover and prints each attempt.
 async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result<LastSwitchover, Failure> {
-    let mut shown = String::new();
+    let (mut shown, mut check) = (String::new(), None);
     let mut poller = watch::Poller::new(connection);
     loop {
         let status = poller.operation(out, operation).await?;
@@ -148,6 +154,8 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
             Failure::Refused(Diagnostic::new(Code::WrongOperationState, message))
         };
         let traffic = status.traffic.clone().ok_or_else(no_switchover)?;
+        let is_unchecked =
+            status.state() == Some(OperationState::Waiting) && status.inspection_age_seconds.is_none();
         match (traffic.switchover, traffic.last) {
             (Some(current), _) => {
                 let text = progress(&current);
@@ -156,7 +164,14 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
                 }
                 shown = text;
             }
+            (None, Some(last))
+                if last.decided
+                    && is_unchecked
+                    && !check.get_or_insert(Wait::of(CHECK_TIMEOUT)).is_over() => {}
             (None, Some(last)) => {
+                if last.decided && is_unchecked {
+                    out.notice("note: new connections have not been tried yet; see \"pgleap status\"");
+                }
                 for problem in status
                     .problems
                     .iter()

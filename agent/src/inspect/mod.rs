@@ -14,6 +14,7 @@ mod patroni;
 mod reach;
 mod refusals;
 mod server;
+pub mod service;
 pub mod statements;
 mod writes;
 
@@ -56,6 +57,9 @@ const POOLER_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> InspectReply {
     if let Some(node) = &request.outage_of {
         return InspectReply { outage: outage::find(config, node).await, ..InspectReply::default() };
+    }
+    if let Some(query) = &request.service {
+        return InspectReply { service: Some(service::facts(query, "").await), ..InspectReply::default() };
     }
     if let Some(node) = &request.neighbors_of {
         let failed = |error: crate::error::StepError| Neighbors {

@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::fence::early_guard::{self, NewNode};
 use crate::fence::{GuardRecord, repair_backup, rewind};
 use crate::state::records::{self, Record};
-use crate::upgrade::config_file;
+use crate::upgrade::{config_file, one_server};
 
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(250);
 const REWIND_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,6 +31,12 @@ pub(super) fn spawn(config: &Arc<AgentConfig>, ended: &CancellationToken) {
     tokio::spawn(poll::<GuardRecord>(config.clone(), REWIND_INTERVAL, check, ended.clone()));
     let check: Check = |config, operation, node| Box::pin(check_files(config, operation, node));
     tokio::spawn(poll::<KeepTraffic>(config.clone(), FILES_INTERVAL, check, ended.clone()));
+    let config = config.clone();
+    tokio::spawn(async move {
+        one_server::start_new(&config)
+            .await
+            .inspect_err(|error| tracing::error!(%error, "could not start the new server"))
+    });
 }
 
 /// Keeps the files right that a new member or a reboot would use.

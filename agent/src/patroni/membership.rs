@@ -93,6 +93,11 @@ pub async fn check_has_leader(config: &AgentConfig, members: &[Patroni]) -> Resu
         .with_hint("Check it with \"patronictl list\", then retry."))
 }
 
+/// The name of a member's file once it has left.
+pub fn disabled(file: &Path) -> PathBuf {
+    format!("{}.pgleap-disabled", file.display()).into()
+}
+
 pub(super) fn is_primary(status: &Status) -> bool {
     matches!(status.role.as_str(), "primary" | "master")
 }
@@ -108,7 +113,7 @@ impl Daemon<'_> {
     }
 
     pub(super) fn disabled_file(&self) -> Result<PathBuf> {
-        Ok(format!("{}.pgleap-disabled", self.file()?.display()).into())
+        self.file().map(disabled)
     }
 
     /// Whether [`Daemon::leave`] has begun.
@@ -180,6 +185,26 @@ impl Daemon<'_> {
     pub async fn shut_down(&self, cx: &Context) -> Result<()> {
         self.stop(cx).await?;
         self.stop_server().await
+    }
+
+    /// Pauses the cluster of these `members`, and stops the server. Waits until a leader has given up its lock.
+    pub async fn stop_without_failover(&self, config: &AgentConfig, members: &[Patroni]) -> Result<()> {
+        if !self.is_running().await? {
+            return Ok(());
+        }
+        self.patch(&serde_json::json!({"pause": true})).await?;
+        self.wake_all(config).await;
+        let wait = Wait::of(JOIN_TIMEOUT);
+        for member in members {
+            while check_scope(&rest(config, member)?, member).await.is_ok_and(|status| !status.pause)
+                && wait.again().await
+            {}
+        }
+        self.stop_server().await?;
+        while self.observe().await?.is_some_and(|own| own.member.role == "leader") && wait.again().await {
+            self.wake().await?;
+        }
+        Ok(())
     }
 
     /// A paused or killed Patroni leaves its server running.

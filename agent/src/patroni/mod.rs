@@ -32,7 +32,7 @@ use crate::wait::Wait;
 
 pub use daemon::{Daemon, MemberView, Role, to_come};
 pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
-pub use membership::{check_config_dir, check_has_leader, permanent_slot, required_standbys};
+pub use membership::{check_config_dir, check_has_leader, disabled, permanent_slot, required_standbys};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
 pub use takeover::Takeover;

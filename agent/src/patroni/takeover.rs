@@ -12,7 +12,7 @@ use pgleap_proto::node::{Node, Patroni};
 use serde_json::{Value, json};
 
 use super::daemon::DYNAMIC_CONFIG_CACHE;
-use super::membership::{is_primary, rename};
+use super::membership::{disabled, is_primary, rename};
 use super::port::HeldPort;
 use super::takeover_files::{lost_edit, member_file, set_options};
 use super::{Daemon, rest};
@@ -127,7 +127,10 @@ impl Takeover<'_> {
             .await?;
         if !daemon.dynamic().await.is_ok_and(|dynamic| dynamic.is_object()) {
             let sent = daemon.rest().change(PUT, "/config", &cached(daemon.node)).await;
-            sent.with_context(|| "could not write Patroni's dynamic configuration")?;
+            // Patroni 3.0 cannot create the key on request. Its leader does that, from the cache.
+            if !daemon.rest().get::<Status>("/patroni").await.is_ok_and(|status| status.pause) {
+                sent.with_context(|| "could not write Patroni's dynamic configuration")?;
+            }
         }
         // A paused Patroni does not start it, for example after a reboot.
         if ctl::state(daemon.node).await? == ServerState::Stopped {
@@ -136,7 +139,13 @@ impl Takeover<'_> {
         self.until("joined the old scope", || async {
             let _ = daemon.wake().await;
             let status: Status = daemon.rest().get("/patroni").await.unwrap_or_default();
-            let own = daemon.observe().await.ok().flatten().map(|view| view.member);
+            let own = daemon
+                .observe()
+                .await
+                .ok()
+                .flatten()
+                .filter(|view| view.config || !is_primary(&status))
+                .map(|view| view.member);
             status.state == "running" && own.is_some_and(|own| (own.role == "leader") == is_primary(&status))
         })
         .await
@@ -198,8 +207,10 @@ impl Daemon<'_> {
     pub fn check_takeover(&self, config: &AgentConfig) -> Result<()> {
         let Some(takeover) = &self.own.takeover else { return Ok(()) };
         let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-        let mut files =
-            config.patroni.iter().filter_map(|entry| Config::parse(&read(entry.config.as_ref()?), "").ok());
+        let files = config.patroni.iter().filter_map(|entry| entry.config.clone());
+        let mut files = files
+            .flat_map(|file| [disabled(&file), file])
+            .filter_map(|file| Config::parse(&read(&file), "").ok());
         let old = files.find(|file| {
             takeover.replace.get(file.data_dir.trim_end_matches('/')) == Some(&self.node.data_dir)
         });

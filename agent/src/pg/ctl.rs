@@ -93,6 +93,20 @@ pub async fn state(node: &Node) -> Result<ServerState> {
     })
 }
 
+/// The port to connect to. A stopped node that exchanges its port has 0, because the other server may use either.
+pub fn port(node: &Node) -> u32 {
+    let running = || {
+        let directory = std::fs::canonicalize(&node.data_dir).ok()?;
+        let text = std::fs::read_to_string(directory.join("postmaster.pid")).ok()?;
+        let [pid, _, _, port, ..] = Vec::from_iter(text.lines())[..] else { return None };
+        std::fs::read_link(format!("/proc/{pid}/cwd"))
+            .ok()
+            .filter(|cwd| *cwd == directory)
+            .and(port.parse().ok())
+    };
+    if node.swaps_port { running().unwrap_or(0) } else { node.port }
+}
+
 /// Longest wait for a start or a stop, in seconds. Crash recovery and shutdown checkpoints of large clusters
 /// take minutes. `pg_ctl -t` is the only limit, and the operator sees the wait.
 const START_STOP_TIMEOUT_SECONDS: &str = "3600";

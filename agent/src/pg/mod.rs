@@ -62,7 +62,7 @@ pub fn program(node: &Node, name: &str) -> Program {
 pub fn pg_dump(node: &Node, database: &str) -> Program {
     program(node, "pg_dump")
         .args(["--format=custom", "--no-subscriptions", "--quote-all-identifiers"])
-        .args(["-h", &node.socket_dir, "-p", &node.port.to_string(), "-U", &node.superuser])
+        .args(["-h", &node.socket_dir, "-p", &ctl::port(node).to_string(), "-U", &node.superuser])
         // As an argument, a name could be a connection string. The owner controls the database's settings.
         .env("PGDATABASE", database)
         .env("PGOPTIONS", "-c standard_conforming_strings=on -c role=none")

@@ -125,13 +125,14 @@ pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false
 /// Connects to one database of the node. Empties `search_path`, so that nothing in a user's schema can
 /// replace a catalog function. Names in statements must be qualified or come from `pg_catalog`.
 pub async fn connect(node: &Node, database: &str) -> Result<Session> {
+    let port = super::ctl::port(node);
     let context = || {
         format!(
             "could not connect to database \"{database}\" of node {} (port {}, socket directory \"{}\")",
-            node.name, node.port, node.socket_dir
+            node.name, port, node.socket_dir
         )
     };
-    let port = u16::try_from(node.port).with_context(context).with_code(Code::ConnectionFailed)?;
+    let port = u16::try_from(port).with_context(context).with_code(Code::ConnectionFailed)?;
     let mut config = tokio_postgres::Config::new();
     config
         .host_path(&node.socket_dir)

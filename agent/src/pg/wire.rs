@@ -53,8 +53,10 @@ impl Wire {
         settings: &[(&str, &str)],
         commands: &[&str],
     ) -> io::Result<Wire> {
-        let mut socket =
-            UnixStream::connect(Path::new(&node.socket_dir).join(format!(".s.PGSQL.{}", node.port))).await?;
+        let mut socket = UnixStream::connect(
+            Path::new(&node.socket_dir).join(format!(".s.PGSQL.{}", super::ctl::port(node))),
+        )
+        .await?;
         let parameters = [
             ("user", node.superuser.as_str()),
             ("database", database),

@@ -44,9 +44,11 @@ impl Ends {
     pub fn toward(to: Side, pooler: &Pooler, old: &Node, new: &Node) -> Ends {
         let endpoints = pooler.endpoints();
         let (at_old, at_new, drain) = match pooler.member() {
-            Some((member, own)) if own.name != old.name => {
-                (own.clone(), for_reads(member, new, |_| true).clone(), Some(READERS_DRAIN))
-            }
+            Some((member, own)) if own.name != old.name => (
+                own.clone(),
+                for_reads(member, new, |node| !member.later.contains(&node.name)).clone(),
+                Some(READERS_DRAIN),
+            ),
             _ => (reached(old, endpoints[0]), reached(new, endpoints[1]), None),
         };
         let endpoints = endpoints.map(|endpoint| !endpoint.is_empty());

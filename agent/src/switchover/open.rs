@@ -15,6 +15,7 @@ use super::{Call, handover, own_subscriptions};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::pg::sql;
+use crate::upgrade::one_server;
 use crate::wait::Wait;
 
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What
@@ -29,8 +30,13 @@ const SESSION_CLOSE_DELAY: Duration = Duration::from_millis(500);
 pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest) -> Result<LeadReply> {
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
-    let armed = armed.filter(|armed| armed.view.node() == view.node() && !armed.sessions.are_closed());
+    let mut armed = armed.filter(|armed| armed.view.node() == view.node() && !armed.sessions.are_closed());
     let held = crate::fence::hold(view.node()).await;
+    if let Some(source) = view.other().node.as_ref().filter(|source| source.swaps_port) {
+        armed = None;
+        Box::pin(one_server::swap(&call.config, source, view.node(), view.side)).await?;
+        watch.lap("restart");
+    }
     let notes = match &armed {
         Some(armed) => open_armed(armed).await?,
         None => {

@@ -22,6 +22,9 @@ const WORKER_START_TIMEOUT_MS: u64 = 20_000;
 pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowReply> {
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
+    if view.node().swaps_port {
+        Box::pin(crate::upgrade::one_server::start(&call.config, view.node())).await?;
+    }
     let sessions = Sessions::open(&view).await?;
     watch.lap("connected");
     let held = crate::fence::hold(view.node()).await;

@@ -83,6 +83,16 @@ impl View {
         &self.other
     }
 
+    /// The port of this cluster's primary while it accepts writes.
+    pub fn port_for_writes(&self) -> u32 {
+        self.other
+            .node
+            .as_ref()
+            .filter(|old| old.swaps_port && self.side == Side::New)
+            .unwrap_or(&self.node)
+            .port
+    }
+
     fn pick<'a>(&self, old: &'a str, new: &'a str) -> &'a str {
         if self.side == Side::Old { old } else { new }
     }

@@ -13,6 +13,9 @@ use super::settings::{TAKEN_OVER, line};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{Content, HbaFile};
+use crate::patroni::disowned;
+use crate::pg::hba::carried_over;
+use crate::pg::settings::configured;
 
 /// First words of every file that this module writes. The name of the operation follows.
 const HEADER: &str = "# Written by pgleap, operation ";
@@ -75,6 +78,22 @@ pub fn write(cx: &Context, node: &Node, from: &Path) -> Result<()> {
     let text = std::fs::read_to_string(from.join("postgresql.conf")).with_context(context)?;
     put(Path::new(&node.config_file), &format!("{}{text}{settings}", header(cx)))?;
     cx.report.log("pgleap", format!("wrote the configuration of node {} to \"{}\"", node.name, to.display()));
+    Ok(())
+}
+
+/// Gives a node that Patroni is about to clone the rules of the `member` that it replaces.
+pub async fn copy_rules(cx: &Context, member: &Node, node: &Node) -> Result<()> {
+    let to = directory(node);
+    crate::host::durable::private_directory(to)
+        .with_context(|| format!("could not create directory \"{}\"", to.display()))?;
+    debian_start(node).map_or(Ok(()), |start| put(&start, &manual(cx)))?;
+    // pg_hba.conf comes last, and shows that this is done.
+    for (setting, name) in RULES.into_iter().rev().filter(|(_, name)| !to.join(name).exists()) {
+        let file = HbaFile::at(&configured(member, setting).await?)?;
+        let text = file.original()?;
+        copy_included(&text, member.major, &file.path().with_file_name(""), to)?;
+        put(&to.join(name), &(header(cx) + &carried_over(disowned(&text), member.major, node.major)))?;
+    }
     Ok(())
 }
 

@@ -19,6 +19,7 @@ pub mod new_dir;
 pub mod node_settings;
 pub mod old_control;
 pub mod old_layout;
+pub mod one_server;
 pub mod pg_upgrade;
 pub mod restore_errors;
 pub mod sample_rows;

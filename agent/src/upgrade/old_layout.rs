@@ -28,7 +28,15 @@ fn main_file(node: &Node) -> PathBuf {
 }
 
 fn read(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// Whether a node without Patroni still needs [`adopt`]. It may have the port already.
+pub fn is_pending(node: &Node) -> bool {
+    let own = read(&Path::new(&node.data_dir).join("postgresql.auto.conf"));
+    node.patroni.is_none()
+        && read(&main_file(node)).contains(TAKEN_OVER)
+        && lines_by_name(&own).contains_key("port")
 }
 
 /// Moves the node's port and sockets from `postgresql.auto.conf` to that file, unless the operator has written it.
@@ -40,7 +48,11 @@ pub async fn adopt(cx: &Context, node: &Node, old: &Node, is_alone: bool) -> Res
     }
     cx.confine(&file.to_string_lossy())?;
     let mut settings = Vec::new();
-    let sockets = configured(old, "unix_socket_directories").await.unwrap_or_default();
+    // The old data may have been removed.
+    let sockets =
+        configured(old, "unix_socket_directories")
+            .await
+            .or(configured(node, "unix_socket_directories").await)?;
     let is_listed = sockets.split(',').any(|one| Path::new(one.trim()) == Path::new(&node.socket_dir));
     settings.push(("unix_socket_directories", if is_listed { sockets } else { node.socket_dir.clone() }));
     if node.patroni.is_none() {
@@ -81,7 +93,8 @@ fn write(file: &Path, mut text: String, old_file: &Path) -> std::io::Result<()> 
         });
         drop_ins.sort();
         for name in drop_ins.iter().rev() {
-            let moved = drop_in(&read(&old_directory.join(name)), &mut text);
+            let moved =
+                drop_in(&String::from_utf8_lossy(&std::fs::read(old_directory.join(name))?), &mut text);
             if !directory.join(name).exists() {
                 durable::write(&directory.join(name), moved.as_bytes())?;
             }

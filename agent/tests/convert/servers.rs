@@ -165,6 +165,7 @@ impl Servers {
             health_listen: None,
             agent_check_listen: None,
             max_saved_size: None,
+            start_triggers: Default::default(),
             programs: Vec::new(),
         };
         Context {

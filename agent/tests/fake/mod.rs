@@ -189,6 +189,7 @@ pub fn config(state_dir: &Path, host: &str) -> AgentConfig {
         health_listen: None,
         agent_check_listen: None,
         max_saved_size: None,
+        start_triggers: Default::default(),
         programs: Vec::new(),
     }
 }

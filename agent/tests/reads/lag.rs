@@ -164,8 +164,12 @@ async fn replica_lag_includes_logical_and_physical_replication() {
     )
     .await;
     let balancer = haproxy.balancer(&["o1"], &["n2"]);
-    let stage =
-        StageBalancer { operation: OPERATION.into(), balancer: Some(balancer.clone()), weights_stay: false };
+    let stage = StageBalancer {
+        operation: OPERATION.into(),
+        balancer: Some(balancer.clone()),
+        weights_stay: false,
+        on_new: false,
+    };
     agent.step(Kind::StageBalancer(stage)).await.unwrap();
     let shared = async |agent: &Agent, percent: u32| {
         eventually(&format!("{percent} percent of reads are on the new side"), async || {

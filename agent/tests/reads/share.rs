@@ -17,6 +17,7 @@ pub fn stage(balancer: &Balancer) -> Kind {
         operation: OPERATION.into(),
         balancer: Some(balancer.clone()),
         weights_stay: false,
+        on_new: false,
     })
 }
 

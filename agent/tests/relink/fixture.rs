@@ -346,6 +346,7 @@ fn config(at: &Path, host: &str) -> AgentConfig {
         health_listen: None,
         agent_check_listen: None,
         max_saved_size: None,
+        start_triggers: Default::default(),
         programs: Vec::new(),
     }
 }

@@ -134,6 +134,7 @@ impl Scratch {
             health_listen: None,
             agent_check_listen: None,
             max_saved_size: None,
+            start_triggers: Default::default(),
             programs: Vec::new(),
         };
         std::fs::create_dir_all(&config.state_dir).unwrap();

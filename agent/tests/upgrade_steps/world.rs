@@ -163,6 +163,7 @@ impl World {
             health_listen: None,
             agent_check_listen: None,
             max_saved_size: None,
+            start_triggers: Default::default(),
             programs: Vec::new(),
         })
     }

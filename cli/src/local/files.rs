@@ -1,17 +1,20 @@
 //! Writes the certificates, the configuration and the fleet file for one server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use pgleap_agent::host::durable;
+use pgleap_agent::upgrade::config_file::debian_name;
+use pgleap_agent::upgrade::one_server::unit_of;
 use pgleap_common::tls::Role;
 use pgleap_coordinator::pki;
 use pgleap_core::fleet::{self, ClusterSpec};
 use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
 use pgleap_proto::Diagnostic;
+use pgleap_proto::node::Node;
 
 use super::server::Server;
 use super::{Installation, ROLE, Result, Setup, failed, own_dir, user};
@@ -19,6 +22,10 @@ use super::{Installation, ROLE, Result, Setup, failed, own_dir, user};
 /// The name of the host and the address of both nodes.
 const LOOPBACK: &str = "127.0.0.1";
 const DROP_IN: &str = "/etc/systemd/system/pgleap-agent.service.d/local.conf";
+
+/// For the old and the new server, the units through which the agent has systemd start them.
+const TRIGGERS: [&str; 2] = ["pgleap-start-old.path", "pgleap-start-new.path"];
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 
 /// The first free port from `usual` on, as an address.
 pub(super) fn free_address(usual: u16) -> String {
@@ -56,7 +63,8 @@ impl Installation {
                 .map(|name| self.config_dir.join(name));
         let state =
             ["agent", "coordinator", "pgleap.log", "pgleap-agent.log"].map(|name| self.state_dir.join(name));
-        config.into_iter().chain(state).chain(self.systemd.then(|| DROP_IN.into())).collect()
+        let units = TRIGGERS.iter().map(|name| Path::new(UNIT_DIRECTORY).join(name)).chain([DROP_IN.into()]);
+        config.into_iter().chain(state).chain(units.filter(|_| self.systemd)).collect()
     }
 
     /// The fleet file, as text and parsed. Changes nothing.
@@ -65,6 +73,7 @@ impl Installation {
         setup: &Setup,
         server: &Server,
         mut imported: ImportedCluster,
+        swap_ports: bool,
     ) -> Result<(String, ClusterSpec)> {
         let old = imported.major;
         (imported.bin_dir, imported.replicator) =
@@ -104,14 +113,55 @@ impl Installation {
         if let Some(port) = setup.new_port {
             cluster["new"]["node"][0]["port"] = i64::from(port).into();
         }
+        // The old directory may be a mount point, whose parent belongs to root.
+        let linked = server.data_dir.join("pg_wal").read_link().ok().filter(|path| path.is_absolute());
+        let beside = linked.map(|path| new.directory(&path.to_string_lossy(), old)).filter(|path| {
+            Path::new(path)
+                .ancestors()
+                .find_map(|parent| parent.metadata().ok())
+                .is_some_and(|found| found.uid() == server.uid)
+        });
+        if let Some((path, node)) =
+            setup.wal_dir.clone().or(beside).zip(cluster["new"]["node"][0].as_table_mut())
+        {
+            node.insert("wal_dir".into(), path.into());
+        }
         if let Some(section) = cluster["new"].as_table_mut() {
             section.insert("bin_dir".into(), bin_dir.into());
+            section.insert("swap_ports".into(), swap_ports.into());
             section.insert("enable_checksums".into(), setup.enable_checksums.into());
         }
         let text = file.to_string();
         let mut parsed =
             fleet::parse_new(&text, "the generated fleet file").map_err(failed("describe the server"))?;
         Ok((text, parsed.clusters.remove(0)))
+    }
+
+    /// Lets the agent start each server in the distribution's unit, without any other privilege. Returns `start_triggers`.
+    fn write_triggers(&self, server: &Server, cluster: &ClusterSpec) -> Result<BTreeMap<String, PathBuf>> {
+        let (old, new) = (cluster.old_node(&cluster.old.nodes[0]), cluster.new_node(&cluster.new.nodes[0]));
+        let debian = |node: &Node| Some(format!("postgresql@{}-{}.service", node.major, debian_name(node)?));
+        let running = || Some(unit_of(server.pid)?.file_name()?.to_str()?.to_owned());
+        let red_hat = || {
+            (new.data_dir == format!("/var/lib/pgsql/{}/data", new.major))
+                .then(|| format!("postgresql-{}.service", new.major))
+        };
+        let units = [(&old, running().or_else(|| debian(&old))), (&new, debian(&new).or_else(red_hat))];
+        let is_plain = |unit: &String| {
+            self.systemd && unit.chars().all(|c| c.is_ascii_alphanumeric() || "@._-".contains(c))
+        };
+        let mut triggers = BTreeMap::new();
+        for (name, (node, unit)) in TRIGGERS.into_iter().zip(units) {
+            let Some(unit) = unit.filter(is_plain) else { continue };
+            let file = self.state_dir.join("agent").join(name);
+            let text = format!(
+                "[Unit]\nDescription=Start {unit} for pgleap\nPartOf=pgleap-agent.service\n[Path]\nPathChanged={}\nUnit={unit}\n",
+                file.display()
+            );
+            std::fs::write(Path::new(UNIT_DIRECTORY).join(name), text).map_err(failed("write a unit"))?;
+            triggers.insert(node.data_dir.clone(), file);
+        }
+        Ok(triggers)
     }
 
     pub(super) fn write_files(&self, server: &Server, cluster: &ClusterSpec, password: &str) -> Result<()> {
@@ -136,8 +186,9 @@ impl Installation {
         }
         let (old, new) = (&cluster.old.nodes[0], &cluster.new.nodes[0]);
         let tablespaces = new.tablespaces.iter().flat_map(|map| [&map.from, &map.to]);
-        let paths =
-            [&old.data_dir, &new.data_dir, &old.config_file, &new.config_file].into_iter().chain(tablespaces);
+        let paths = [&old.data_dir, &new.data_dir, &new.wal_dir, &old.config_file, &new.config_file]
+            .into_iter()
+            .chain(tablespaces);
         let linked_wal =
             Path::new(&old.data_dir).join("pg_wal").read_link().ok().filter(|path| path.is_absolute());
         let roots: BTreeSet<String> = paths
@@ -154,7 +205,8 @@ impl Installation {
             .chain(linked_wal.map(|path| path.to_string_lossy().into_owned()))
             .chain(["/etc/pgbouncer".to_owned()])
             .collect();
-        let agent = serde_json::json!({ "host": LOOPBACK, "listen": old.agent, "state_dir": self.state_dir.join("agent"), "tls_dir": file("agent-tls"), "roots": roots });
+        let triggers = self.write_triggers(server, cluster)?;
+        let agent = serde_json::json!({ "start_triggers": triggers, "host": LOOPBACK, "listen": old.agent, "state_dir": self.state_dir.join("agent"), "tls_dir": file("agent-tls"), "roots": roots });
         write(&file("agent.toml"), &toml::to_string(&agent).map_err(failed("write agent.toml"))?)?;
         write(&file("pgpass"), &format!("{LOOPBACK}:*:*:{ROLE}:{password}\n"))?;
         if !self.systemd {
@@ -162,7 +214,11 @@ impl Installation {
         }
         write(
             &file("coordinator.conf"),
-            &format!("PGLEAP_LISTEN={}\nPGLEAP_BEGIN=true\n", self.coordinator),
+            &format!(
+                "PGLEAP_LISTEN={}\nPGLEAP_BEGIN=true\nPGLEAP_WEB={}\n",
+                self.coordinator,
+                self.web.as_deref().unwrap_or_default()
+            ),
         )?;
         let writable: String = roots
             .iter()
@@ -172,7 +228,12 @@ impl Installation {
         Path::new(DROP_IN)
             .parent()
             .map_or(Ok(()), std::fs::create_dir_all)
-            .and_then(|()| std::fs::write(DROP_IN, format!("[Service]\n{writable}")))
+            .and_then(|()| {
+                std::fs::write(
+                    DROP_IN,
+                    format!("[Unit]\nWants={}\n[Service]\n{writable}", TRIGGERS.join(" ")),
+                )
+            })
             .map_err(failed("configure the agent's unit"))?;
         let coordinator = user("pgleap")?;
         let owners = ["agent.toml", "agent-tls", "pgpass"].map(|name| (name, server.uid, server.gid));

@@ -14,7 +14,7 @@ use pgleap_agent::wait::Wait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::literal;
 use pgleap_proto::Diagnostic;
-use pgleap_proto::fleet::{ApplyFleetRequest, ShowFleetRequest, StatusRequest};
+use pgleap_proto::fleet::{ApplyFleetRequest, AuditRequest, ReportRequest, ShowFleetRequest, StatusRequest};
 use serde::{Deserialize, Serialize};
 
 use crate::client::request_id;
@@ -50,7 +50,10 @@ pub struct Setup {
     /// Port of the server, if several are running
     #[arg(long)]
     port: Option<u16>,
-    /// Port of the new server [default: the next free one]
+    /// Do not exchange the ports at a switchover; clients then need the new port until "finish --take-port"
+    #[arg(long)]
+    keep_ports: bool,
+    /// Port of the new server until a switchover [default: the next free one]
     #[arg(long, value_name = "PORT")]
     new_port: Option<u16>,
     /// Directory of the new binaries [default: that of the old ones, with the new version number]
@@ -59,6 +62,9 @@ pub struct Setup {
     /// Superuser that initdb created; it must be able to log in on the socket without a password
     #[arg(long, value_name = "ROLE", default_value = "postgres")]
     superuser: String,
+    /// WAL directory of the new server [default: beside the old one if that is separate]
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<String>,
     /// Enable data checksums on the new server
     #[arg(long)]
     enable_checksums: bool,
@@ -71,6 +77,8 @@ struct Installation {
     config_dir: PathBuf,
     state_dir: PathBuf,
     coordinator: String,
+    /// The address of the web page. Earlier releases have none.
+    web: Option<String>,
     cluster: String,
     /// Of the old and the new server.
     data_dirs: Vec<String>,
@@ -97,7 +105,7 @@ impl Local {
         let Local::Setup(setup) = self else {
             let installation = Installation::load()?
                 .ok_or_else(|| Diagnostic::unspecified("this user has not run \"pgleap local setup\""))?;
-            if let Some(kept) = installation.remove().await? {
+            if let Some(kept) = installation.remove(out).await? {
                 out.notice(&format!("the saved data is now in \"{}\"", kept.display()));
             }
             out.notice(&format!("removed the coordinator, the agent and their files, and dropped the role \"{ROLE}\" in the running servers"));
@@ -118,6 +126,13 @@ impl Local {
             None => Installation::create(&setup, out).await?,
         };
         let mut client = installation.connect().await?;
+        let is_started = !client
+            .status(StatusRequest { brief: true, ..StatusRequest::default() })
+            .await?
+            .get_ref()
+            .operations
+            .is_empty();
+        let next = if is_started { "status" } else { "check" };
         until("the agent to respond", async || {
             client
                 .show_fleet(ShowFleetRequest::default())
@@ -131,7 +146,7 @@ impl Local {
             ""
         };
         out.notice(&format!(
-            "the fleet file is \"{}\"; next: pgleap{context} check {}",
+            "the fleet file is \"{}\"; next: pgleap{context} {next} {}",
             installation.config_dir.join("fleet.toml").display(),
             installation.cluster
         ));
@@ -229,8 +244,16 @@ impl Installation {
         let server = setup.server()?;
         let imported = import_postgres::query_with(&mut server.psql(&setup.superuser)).await?;
         let physical = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL";
-        if !server.run(&setup.superuser, physical).await?.is_empty() {
+        let has_standbys = !server.run(&setup.superuser, physical).await?.is_empty();
+        if has_standbys {
             out.notice("note: the server's standbys are not upgraded; see docs/hosts.md for clusters");
+        }
+        // A restart would lose them.
+        let options =
+            "SELECT 1 FROM pg_settings WHERE source = 'command line' AND name !~ '_file$|^data_directory$'";
+        let can_swap = !has_standbys && server.run(&setup.superuser, options).await?.is_empty();
+        if !can_swap {
+            out.notice("note: the server has standbys or settings on its command line, so it keeps its port; after a switchover, clients need the new one");
         }
         if !server.run(&setup.superuser, &format!("SELECT to_regrole('{ROLE}')")).await?.is_empty() {
             return refusal(&format!("role \"{ROLE}\" already exists"), "Rename or drop it.");
@@ -245,6 +268,7 @@ impl Installation {
             config_dir,
             state_dir,
             coordinator: files::free_address(7430),
+            web: Some(files::free_address(7443)),
             cluster: String::new(),
             data_dirs: Vec::new(),
             to: setup.to,
@@ -258,7 +282,8 @@ impl Installation {
                 "pgleap is installed on this host. Use that installation, or remove it.",
             );
         }
-        let (toml, cluster) = installation.fleet_file(setup, &server, imported)?;
+        let (toml, cluster) =
+            installation.fleet_file(setup, &server, imported, can_swap && !setup.keep_ports)?;
         installation.cluster.clone_from(&cluster.name);
         installation.data_dirs =
             vec![cluster.old.nodes[0].data_dir.clone(), cluster.new.nodes[0].data_dir.clone()];
@@ -292,11 +317,34 @@ impl Installation {
             "PostgreSQL {} on port {} will be upgraded to {} on port {}, in \"{}\"",
             cluster.old.version, server.port, setup.to, new.port, new.data_dir
         ));
+        if cluster.swaps_ports() {
+            out.notice("a switchover or rollback restarts both servers on each other's port, so clients only reconnect");
+        }
         Ok(installation)
     }
 
+    /// Writes the report and the audit log to the home directory.
+    async fn keep_records(&self, operation: &str, out: &Out) -> Result<()> {
+        let report = self
+            .connection()
+            .web()
+            .await?
+            .report(ReportRequest { name: operation.to_owned() })
+            .await?
+            .into_inner();
+        let audit = self.connection().open().await?.audit(AuditRequest::default()).await?.into_inner();
+        for (name, text) in
+            [("report.md", report.markdown), ("audit.json", serde_json::json!(audit).to_string())]
+        {
+            let path = home().join(format!("pgleap-{operation}-{name}"));
+            files::write(&path, &text)?;
+            out.notice(&format!("kept \"{}\"", path.display()));
+        }
+        Ok(())
+    }
+
     /// Returns the directory to which it has moved saved data.
-    async fn remove(&self) -> Result<Option<PathBuf>> {
+    async fn remove(&self, out: &Out) -> Result<Option<PathBuf>> {
         if self.is_complete {
             let status = self.connect().await?.status(StatusRequest::default()).await?.into_inner();
             if let Some(active) = status
@@ -311,6 +359,9 @@ impl Installation {
                 return Err(error
                     .with_hint("Run \"pgleap finish\" or \"pgleap cancel --wait\" first.")
                     .into());
+            }
+            if let Some(last) = status.operations.first() {
+                self.keep_records(&last.operation, out).await?;
             }
         }
         let comment = format!("SELECT shobj_description(to_regrole('{ROLE}'), 'pg_authid')");

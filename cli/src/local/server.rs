@@ -13,6 +13,7 @@ use super::{Result, failed};
 /// A primary, as its `postmaster.pid` describes it.
 #[derive(Debug)]
 pub(super) struct Server {
+    pub pid: i32,
     pub data_dir: PathBuf,
     pub bin_dir: PathBuf,
     pub port: u16,
@@ -41,6 +42,7 @@ impl Server {
         let [pid, _, _, port, socket_dir, ..] = Vec::from_iter(text.lines())[..] else { return None };
         let bin_dir = process.join("exe").read_link().ok()?.parent()?.to_owned();
         process.ends_with(pid).then_some(Server {
+            pid: pid.parse().ok()?,
             data_dir,
             bin_dir,
             port: port.parse().ok()?,

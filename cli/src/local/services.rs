@@ -40,18 +40,16 @@ impl Installation {
     /// Each program, its arguments, and the path that follows them.
     fn daemons(&self) -> [(&'static str, Vec<String>, PathBuf); 2] {
         let tls = self.config_dir.join("coordinator-tls");
-        let serve = [
-            "serve",
-            "--begin",
-            "--listen",
-            &self.coordinator,
-            "--tls-dir",
-            &tls.to_string_lossy(),
-            "--data-dir",
-        ]
-        .map(str::to_owned);
+        let web = self.web.iter().map(|address| format!("--web={address}"));
+        let options =
+            ["--begin", "--listen", &self.coordinator, "--tls-dir", &tls.to_string_lossy(), "--data-dir"]
+                .map(str::to_owned);
         [
-            ("pgleap", serve.into(), self.state_dir.join("coordinator")),
+            (
+                "pgleap",
+                ["serve".to_owned()].into_iter().chain(web).chain(options).collect(),
+                self.state_dir.join("coordinator"),
+            ),
             ("pgleap-agent", vec!["run".into(), "--config".into()], self.config_dir.join("agent.toml")),
         ]
     }

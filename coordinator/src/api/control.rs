@@ -171,7 +171,8 @@ impl Api {
         request: ConvertRequest,
     ) -> Result<ConvertReply, Status> {
         let ConvertRequest { name, node, request_id, accept } = request;
-        validate_accept(&accept, &[])?;
+        validate_accept(&accept, &[super::dependents::DEPENDENTS])?;
+        self.check_readers(&name, &request_id, &accept).await?;
         let convert = |operation| Command::ConvertMember { operation, node };
         Ok(ConvertReply {
             operation: self

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Api;
 use super::blockers::first_items;
-use super::error::UNCHANGED;
+use super::error::{UNCHANGED, find, precondition, refused};
 use crate::explain::{explain_status, no_response};
 
 /// The value of `finish --accept`.
@@ -86,6 +86,26 @@ impl Api {
         Err(Diagnostic::new(Code::DependentsRemain, message)
             .with_detail(format!("Found:\n  {}\n{UNCHANGED}", found.join("\n  ")))
             .with_hint(format!("Move what depends on it, and start what is down. To accept the consequences, add --accept {DEPENDENTS}.")))
+    }
+
+    /// Refuses a conversion after which readers would have no pooler.
+    pub(super) async fn check_readers(
+        &self,
+        name: &str,
+        request_id: &str,
+        accepted: &[String],
+    ) -> Result<(), tonic::Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let is_repeated = state.requests.get(request_id).is_some();
+        if is_repeated
+            || accepted.iter().any(|value| value == DEPENDENTS)
+            || !find(&state, name)?.conversion_strands_readers()
+        {
+            return Ok(());
+        }
+        Err(precondition(Diagnostic::new(Code::DependentsRemain, "cannot convert the last standby of the old cluster")
+            .with_detail(format!("Until the finish, a load balancer that checks the old Patroni would find no replica. {UNCHANGED}"))
+            .with_hint(format!("Leave it to \"pgleap finish --take-port\", or send the readers to the primary and add --accept {DEPENDENTS}."))))
     }
 
     /// Refuses unless the agents can stop the old cluster's Patroni, and change the files of both.

@@ -95,12 +95,14 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let (inspection, left_behind, saved, client_path) = tokio::join!(
+            let (inspection, left_behind, saved, poolers, services) = tokio::join!(
                 api.inspect_primaries(&operation, &topology, None),
                 Box::pin(api.left_behind(&operation)),
                 Box::pin(api.saved(&operation, false)),
-                Box::pin(api.client_path(&operation, &topology))
+                Box::pin(api.client_path(&operation, &topology)),
+                Box::pin(api.try_services(&operation))
             );
+            let client_path = [poolers, services].concat();
             let mut inspection =
                 Inspection { only_copies: [left_behind, saved].concat(), client_path, ..inspection };
             sender.send_modify(|cached| {
@@ -131,7 +133,7 @@ impl Api {
             // reports the reason.
             let (source, target) = (source?, target.ok());
             let (mut consents, mut gap) = (Vec::new(), None);
-            if is_open(DIRECT_CLIENTS) {
+            if is_open(DIRECT_CLIENTS) && !topology.swaps_ports() {
                 consents.extend(self.direct_clients(topology, to, &source).await?);
             }
             if is_open(POOLER_LOGINS) {

@@ -4,6 +4,7 @@
 mod audit;
 mod blockers;
 mod check;
+mod client_path;
 mod comparisons;
 mod configuration;
 mod consents;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgleap_core::plan::TrafficTopology;
+use pgleap_core::plan::{Finish, TrafficTopology};
 use pgleap_core::state::{Operation, Side, Status};
 use pgleap_proto::node::Node;
 
@@ -96,7 +96,12 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     left.push(servers(operation, &names(topology, Side::Old), "old"));
     left.extend(old_data(operation));
     let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
-    if !has_port
+    if !has_port && topology.swaps_ports() {
+        left.push(format!(
+            "configuration: \"pgleap finish {} --take-port\" gives it the old one's layout, with one restart",
+            operation.plan.cluster
+        ));
+    } else if !has_port
         && operation.plan.is_on_same_hosts()
         && topology.poolers.len() + topology.balancers.len() == 0
     {
@@ -120,7 +125,11 @@ fn after_takeover(operation: &Operation, node: &Node) -> Vec<String> {
         .abandoned
         .iter()
         .map(|host| format!("host {host}: if it returns, set it up as a new member"));
-    [variables].into_iter().chain(hosts).chain(old_data(operation)).collect()
+    let retired = operation.plan.steps.iter().filter(|step| step.finish == Finish::StopOld);
+    let retired = retired.filter(|step| step.node_name().and_then(|old| operation.plan.successor(&old)).is_none()).map(|step| {
+        format!("host {}: it is no member now, and its data remains; never start its Patroni, and move its DCS and load balancer before you remove it", step.host)
+    });
+    [variables].into_iter().chain(retired).chain(hosts).chain(old_data(operation)).collect()
 }
 
 /// The seeds share their files with the new nodes, and keep the space of dropped tables.

@@ -1,22 +1,21 @@
-//! What the poolers report: how many clients wait during a switchover, their statistics, and whether new clients get through.
+//! What the poolers report: how many clients wait during a switchover, and their statistics.
 
 use std::time::Duration;
 
 use futures::future::join_all;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{PoolerStatsReply, PoolerStatsRequest};
-use pgleap_proto::fleet::{FollowerProblem, HeldClients, OperationStatus};
+use pgleap_proto::fleet::{HeldClients, OperationStatus};
 use pgleap_proto::traffic::{Pooler, pooler};
-use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
-use crate::explain::{explain_status, no_response};
+use crate::explain::explain_status;
 use pgleap_core::plan::{OnHost, TrafficTopology};
 use pgleap_core::state::Operation;
 
 /// Longest wait for an agent's reply: its host may be what the switchover waits for.
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 const STATS_TIMEOUT: Duration = Duration::from_secs(3);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long the replies are cached.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(2);
 
@@ -49,47 +48,7 @@ impl Api {
         replies.filter(|replies| !replies.is_empty())?.into_iter().collect()
     }
 
-    /// The PgBouncers through which a new client would not reach the cluster that accepts writes.
-    pub(super) async fn client_path(
-        &self,
-        operation: &Operation,
-        topology: &TrafficTopology,
-    ) -> Vec<FollowerProblem> {
-        let poolers = topology.poolers.iter().filter(|at| {
-            matches!(at.what.kind, Some(pooler::Kind::Pgbouncer(_)))
-                && !operation.abandoned.contains(&at.host)
-        });
-        let calls = poolers.map(|at| async move {
-            let reply = tokio::time::timeout(
-                CHECK_TIMEOUT,
-                self.query_pooler(operation, topology, at, &operation.id),
-            )
-            .await;
-            let error =
-                reply.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(CHECK_TIMEOUT)))).err()?;
-            let (message, cure) = match at.what.member() {
-                _ if error.is(Code::ClientPathBroken) => (error.message, error.hint),
-                // The load balancer does not notice that. For other poolers, there is a reminder.
-                Some(_) => (
-                    format!("could not check pooler {}: {}", at.what.name, error.message),
-                    format!("Check PgBouncer and pgleap-agent on host \"{}\".", at.host),
-                ),
-                None => return None,
-            };
-            let (kind, code) = ("client-path".to_owned(), Code::ClientPathBroken.to_string());
-            Some(FollowerProblem {
-                kind,
-                code,
-                message,
-                cure,
-                needs_attention: true,
-                ..FollowerProblem::default()
-            })
-        });
-        join_all(calls).await.into_iter().flatten().collect()
-    }
-
-    async fn query_pooler(
+    pub(super) async fn query_pooler(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
@@ -119,17 +78,4 @@ impl Api {
         let pooler = at.what.name.clone();
         Some(HeldClients { pooler, waiting: client.waiting(at.what).await.ok()?.into_inner().clients })
     }
-}
-
-/// Another problem, such as a stopped server, may be the cause, and so remains the reason.
-pub(super) fn add_client_path(status: &mut OperationStatus, problems: Vec<FollowerProblem>) {
-    let Some(first) = problems.first() else { return };
-    if !status.needs_attention {
-        status.reason.clone_from(&first.message);
-        status.diagnostic = Some(Diagnostic::new(Code::ClientPathBroken, &first.message));
-        status.evidence = vec![format!("hint: {}", first.cure)];
-        status.next = format!("pgleap status {}   (after fixing the cause)", status.cluster);
-    }
-    status.needs_attention = true;
-    status.problems.extend(problems);
 }

@@ -21,8 +21,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpec) -> Option<RouteChange> {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
     let (old, new) = (before.cluster(&plan.cluster)?, after.cluster(&plan.cluster)?);
-    let rest =
-        |cluster: &ClusterSpec| ClusterSpec { poolers: Vec::new(), balancers: Vec::new(), ..cluster.clone() };
+    let rest = |cluster: &ClusterSpec| ClusterSpec {
+        poolers: Vec::new(),
+        balancers: Vec::new(),
+        services: Vec::new(),
+        ..cluster.clone()
+    };
     let steps = plan.routes(new, writer);
     let is_edited = plan
         .routes(old, writer)

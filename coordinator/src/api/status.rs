@@ -19,7 +19,9 @@ use super::blockers::Source;
 use super::error::{find, refused};
 use super::over::over;
 use super::unknown_status::{self, Times};
-use super::{Api, failover_status, fleet_status, follower_status, forecast, traffic_status, wal_status};
+use super::{
+    Api, client_path, failover_status, fleet_status, follower_status, forecast, traffic_status, wal_status,
+};
 use crate::driver::{LiveStatus, TrafficNow};
 use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
@@ -131,7 +133,8 @@ impl Api {
             status.databases = super::databases::present(operation);
             failover_status::add(&mut status, operation, &traffic);
             let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
-            super::poolers::add_client_path(&mut status, client_path);
+            client_path::add(&mut status, client_path);
+            client_path::add_outage(&mut status, operation, &traffic);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
             status.idle &= !is_pending;
@@ -407,9 +410,13 @@ pub(super) fn next(operation: &Operation) -> String {
         Lifecycle::Ready if operation.plan.steps.iter().any(|step| operation.is_converting(step)) => {
             format!("pgleap watch {id}   (a member is being converted)")
         }
-        Lifecycle::Ready if operation.convertible().next().is_some() => format!(
-            "pgleap convert {cluster}   (gives the new cluster a standby; or roll back: pgleap reverse {cluster})"
-        ),
+        Lifecycle::Ready
+            if operation.convertible().next().is_some() && !operation.conversion_strands_readers() =>
+        {
+            format!(
+                "pgleap convert {cluster}   (gives the new cluster a standby; or roll back: pgleap reverse {cluster})"
+            )
+        }
         Lifecycle::Ready if operation.rehearsal => {
             format!(
                 "pgleap cancel {id}   (or make it a real upgrade: pgleap start {cluster} --from-rehearsal)"
@@ -420,7 +427,9 @@ pub(super) fn next(operation: &Operation) -> String {
         }
         Lifecycle::Ready => {
             let plan = &operation.plan;
-            let option = if plan.replaces_members() && plan.is_on_same_hosts() { " --take-port" } else { "" };
+            let swaps = plan.traffic_topology().is_some_and(|all| all.swaps_ports());
+            let option =
+                if swaps || plan.replaces_members() && plan.is_on_same_hosts() { " --take-port" } else { "" };
             format!(
                 "pgleap finish {cluster}{option}   (or roll back to the old cluster: pgleap reverse {cluster})"
             )

@@ -246,6 +246,9 @@ fn course(topology: &TrafficTopology, operation: &Operation, to: Side) -> Vec<St
     }
     let poolers: Vec<&str> = topology.poolers.iter().map(|at| at.what.name.as_str()).collect();
     course.push(match poolers.is_empty() {
+        true if topology.swaps_ports() => {
+            "every client loses its connection, and the servers restart on each other's port".to_owned()
+        }
         true => "no pooler is declared: every client loses its connection".to_owned(),
         false => {
             format!(

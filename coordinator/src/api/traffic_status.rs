@@ -34,7 +34,7 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, monitored: Durati
         reads: u32::from(reads),
         switchover: switchover(operation, now),
         last: operation.traffic.last.as_ref().map(|known| {
-            let is_direct = known.decided && topology.poolers.is_empty();
+            let is_direct = known.decided && topology.poolers.is_empty() && !topology.swaps_ports();
             let connect_to = if is_direct { topology.address(writer) } else { String::new() };
             LastSwitchover { connect_to, ..last(known) }
         }),

@@ -160,7 +160,8 @@ impl WatchTask {
                 let timeline = if is_logged { known.timeline(*side) } else { 0 };
                 let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
-                    local_writes::written(cluster, (*side, writer), &at.what, reply).filter(|_| leader)
+                    let node = Node { port: self.topology.port(&at.what, writer), ..at.what.clone() };
+                    local_writes::written(cluster, (*side, writer), &node, reply).filter(|_| leader)
                 };
                 disturbance((*side, writer), &at.what.name, (leader, timeline), reply, &mut first)
                     .or_else(|| {

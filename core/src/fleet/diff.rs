@@ -90,6 +90,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("new.replication", login(&n.replication)),
             ("new.environment", format!("{:?}", n.environment)),
             ("new.synchronous_standbys", n.synchronous_standbys.to_string()),
+            ("new.swap_ports", n.swap_ports.to_string()),
             ("new.archive", n.archive.clone()),
             ("new.patroni.scope", scope(&n.patroni)),
             ("new.patroni.seed_scope", n.patroni.as_ref().map(|p| p.seed_scope.clone()).unwrap_or_default()),
@@ -145,6 +146,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
     });
     for (what, changed) in [
         ("copy", old.copy != new.copy),
+        ("services", old.services != new.services),
         ("traffic", old.traffic != new.traffic),
         ("waivers", old.waivers != new.waivers),
     ] {

@@ -19,6 +19,7 @@ impl ClusterSpec {
             superuser: self.old.superuser.clone(),
             config_file: node.config_file.clone(),
             wal_dir: String::new(),
+            swaps_port: self.swaps_ports(),
             tablespaces: Vec::new(),
             environment: self.old.environment.clone().into_iter().collect(),
             patroni: self
@@ -38,6 +39,7 @@ impl ClusterSpec {
         Node {
             data_dir: node.seed_dir.clone(),
             wal_dir: String::new(),
+            swaps_port: false,
             bin_dir: self.new.old_bin_dir.clone(),
             major: self.old.version,
             config_file: node.seed_config_file.clone(),
@@ -64,6 +66,7 @@ impl ClusterSpec {
             tablespaces: node.tablespaces.iter().map(map).collect(),
             environment: self.new.environment.clone().into_iter().collect(),
             wal_dir: node.wal_dir.clone(),
+            swaps_port: self.swaps_ports(),
             patroni: None,
         }
     }

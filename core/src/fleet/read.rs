@@ -69,12 +69,17 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let copy = Some(super::method::copy_options(copy, new.version)).filter(|_| is_copy);
     let poolers = section.sections("pooler", None).into_iter().map(|one| pooler(one, hosts)).collect();
     let balancers = section.sections("balancer", None).into_iter().map(|one| balancer(one, hosts)).collect();
+    let services = section
+        .sections("service", None)
+        .into_iter()
+        .map(|one| super::read_traffic::service(one, &old))
+        .collect();
     let traffic = traffic(section.section("traffic", None));
     let guard = guard(section.section("guard", None));
     let options = options(section.section("options", None));
     let waivers = section.sections("waiver", None).into_iter().map(waiver).collect();
     section.finish();
-    ClusterSpec { name, old, new, options, poolers, balancers, traffic, guard, waivers, copy }
+    ClusterSpec { name, old, new, options, poolers, balancers, services, traffic, guard, waivers, copy }
 }
 
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
@@ -188,6 +193,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
     let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
     let patroni = patroni(section.section("patroni", None), true);
     let synchronous_standbys = section.optional_number("synchronous_standbys", 1, 64).map_or(0, small);
+    let swap_ports = section.optional_truth("swap_ports");
     let enable_checksums = section.optional_truth("enable_checksums");
     let archive = section.optional_text("archive", "\"ledger18\"").unwrap_or_default();
     let nodes =
@@ -211,6 +217,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
         nodes,
         later: Vec::new(),
         enable_checksums,
+        swap_ports,
     }
 }
 

@@ -1,9 +1,9 @@
-//! The keys for moving traffic: `[[cluster.pooler]]`, `[[cluster.balancer]]` and `[cluster.traffic]`.
+//! The keys for moving traffic: `[[cluster.pooler]]`, `[[cluster.balancer]]`, `[[cluster.service]]` and `[cluster.traffic]`.
 
 use super::read::{agent_of, small};
 use super::section::Section;
-use super::spec::HostSpec;
-use super::traffic::{BalancerSpec, PoolerKind, PoolerSpec, TrafficSpec};
+use super::spec::{HostSpec, OldSpec};
+use super::traffic::{BalancerSpec, PoolerKind, PoolerSpec, ServiceSpec, TrafficSpec};
 
 /// PgBouncer's own default.
 const PGBOUNCER_PORT: u16 = 6432;
@@ -107,6 +107,20 @@ pub(super) fn balancer(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> Bala
     haproxy.finish();
     section.finish();
     balancer
+}
+
+pub(super) fn service(mut section: Section<'_, '_>, old: &OldSpec) -> ServiceSpec {
+    let modes = &["disable", "prefer", "require", "verify-ca", "verify-full"];
+    let service = ServiceSpec {
+        node: section.text("node", "\"db1\""),
+        address: section.text("address", "\"10.0.0.100\""),
+        port: small(section.number("port", 1, u16::MAX.into(), "5000")),
+        database: section.optional_text("database", "\"shop\"").unwrap_or_else(|| "postgres".to_owned()),
+        sslmode: section.optional_choice("sslmode", modes).unwrap_or(&old.replication.sslmode).to_owned(),
+        writes: section.optional_truth("writes"),
+    };
+    section.finish();
+    service
 }
 
 pub(super) fn traffic(mut section: Section<'_, '_>) -> TrafficSpec {

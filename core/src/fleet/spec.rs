@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::guard::GuardSpec;
 use super::policy::Limits;
 use super::rollout::{WaveSpec, WindowSpec};
-use super::traffic::{BalancerSpec, PoolerSpec, TrafficSpec};
+use super::traffic::{BalancerSpec, PoolerSpec, ServiceSpec, TrafficSpec};
 use super::waiver::WaiverSpec;
 
 /// A whole fleet file.
@@ -60,6 +60,9 @@ pub struct ClusterSpec {
     pub poolers: Vec<PoolerSpec>,
     /// The balancers that spread the reads. May be empty.
     pub balancers: Vec<BalancerSpec>,
+    /// The addresses that the status tries as a client would.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ServiceSpec>,
     /// Options for moving traffic.
     pub traffic: TrafficSpec,
     /// When to protect a primary's disk from the slots.
@@ -183,6 +186,9 @@ pub struct NewSpec {
     /// Data checksums are enabled, even if the old cluster has none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub enable_checksums: bool,
+    /// See [`ClusterSpec::swaps_ports`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub swap_ports: bool,
 }
 
 /// One node of the new cluster: first a seed of the old major, then the new node itself.
@@ -391,6 +397,16 @@ impl ClusterSpec {
                     .position(|new| new.name == node.name)?,
             ),
         }
+    }
+
+    /// Whether each switchover restarts the two servers on each other's port. A pooler moves clients without that.
+    pub fn swaps_ports(&self) -> bool {
+        self.new.swap_ports && self.poolers.is_empty() && self.balancers.is_empty()
+    }
+
+    /// Whether `finish --take-port` moves the new nodes to the old Patroni's service.
+    pub fn has_takeover(&self) -> bool {
+        self.new.patroni.as_ref().is_some_and(|patroni| patroni.takeover)
     }
 
     /// Whether members of the old cluster become the first new nodes.

@@ -93,6 +93,23 @@ pub struct BalancerSpec {
     pub new_servers: Vec<String>,
 }
 
+/// An address at which clients reach the cluster, such as that of a load balancer.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ServiceSpec {
+    /// The old node from whose host the replication role connects.
+    pub node: String,
+    /// Host name or IP address.
+    pub address: String,
+    /// TCP port.
+    pub port: u32,
+    /// A database that the service routes.
+    pub database: String,
+    /// libpq's sslmode.
+    pub sslmode: String,
+    /// It must lead to the primary.
+    pub writes: bool,
+}
+
 /// Options for moving traffic. All have defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficSpec {
@@ -185,7 +202,14 @@ impl PoolerSpec {
                 let member = cluster.old.nodes.iter().zip(0..).find(|(node, _)| node.name == *member).map(
                     |(old, position)| Member {
                         old: Some(cluster.old_node(old)),
-                        new: cluster.new.nodes.iter().map(|node| cluster.served_node(node)).collect(),
+                        new: cluster
+                            .new
+                            .nodes
+                            .iter()
+                            .chain(&cluster.new.later)
+                            .map(|node| cluster.served_node(node))
+                            .collect(),
+                        later: cluster.new.later.iter().map(|node| node.name.clone()).collect(),
                         position,
                         remote_auth_user: remote_auth_user.clone(),
                     },

@@ -162,8 +162,9 @@ fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
             .filter(|node| cluster.neighbor(node).is_some())
             .map(Subject::New)
             .collect(),
-        Each::WithTakeover => {
-            new.filter(|_| cluster.new.patroni.as_ref().is_some_and(|patroni| patroni.takeover)).collect()
+        Each::BorrowedWithTakeover if !cluster.borrows() => Vec::new(),
+        Each::WithTakeover | Each::BorrowedWithTakeover => {
+            new.chain(cluster.new.later.iter().map(Subject::New)).filter(|_| cluster.has_takeover()).collect()
         }
         Each::WithChecksums => new.filter(|_| cluster.new.enable_checksums).collect(),
         Each::Pooler => cluster.poolers.iter().map(Subject::Pooler).collect(),

@@ -66,6 +66,8 @@ impl Draft<'_> {
             && PgVersion(self.cluster.old.version).has(Feature::TargetPrimary);
         Conninfo {
             target_session_attrs: if is_needed { "primary" } else { "" }.to_owned(),
+            // The port that it has whenever it publishes.
+            port: if self.cluster.swaps_ports() { self.old_leader.port } else { node.port }.into(),
             ..self.cluster.reach_back(node)
         }
     }

@@ -38,6 +38,7 @@ impl Plan {
                 operation: operation.clone(),
                 balancer: Some(balancer.message()),
                 weights_stay: false,
+                on_new: writer == Side::New,
             };
             (Each::Balancer, Subject::Balancer(balancer), Kind::StageBalancer(stage))
         });

@@ -1,6 +1,6 @@
 //! What a plan says about new nodes on the hosts of old nodes.
 
-use pgleap_proto::node::Node;
+use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, StagePooler, TakePort};
 use pgleap_proto::traffic::Pooler;
@@ -39,6 +39,12 @@ impl Plan {
             .any(|step| matches!(step.action.kind, Some(Kind::TakePort(_) | Kind::EnableChecksums(_))))
     }
 
+    /// Whether releases before storage format 13 would run it differently.
+    pub fn needs_format_13(&self) -> bool {
+        let swaps = |step: &PlannedStep| matches!(&step.action.kind, Some(Kind::TakePort(TakePort { node: Some(node), .. })) if node.swaps_port);
+        self.borrows() && self.takes_service() || self.steps.iter().any(swaps)
+    }
+
     /// Whether every new node is on the host of an old node.
     pub fn is_on_same_hosts(&self) -> bool {
         let number = |finish| self.steps.iter().filter(|step| step.finish == finish).count();
@@ -69,8 +75,6 @@ impl Plan {
 
     /// The action that gives the port of this old node to the new node beside it, with the old node's poolers.
     pub fn successor(&self, old: &str) -> Option<TakePort> {
-        let poolers =
-            self.member_poolers().filter(|pooler| pooler.member().is_some_and(|(_, node)| node.name == old));
         let take = self.steps.iter().find_map(|step| match &step.action.kind {
             Some(Kind::TakePort(take))
                 if step.finish == Finish::TakePort && take.old.as_ref()?.name == old =>
@@ -79,7 +83,14 @@ impl Plan {
             }
             _ => None,
         });
-        Some(TakePort { poolers: poolers.cloned().collect(), ..take?.clone() })
+        Some(TakePort { poolers: self.poolers_of(old), ..take?.clone() })
+    }
+
+    fn poolers_of(&self, old: &str) -> Vec<Pooler> {
+        self.member_poolers()
+            .filter(|pooler| pooler.member().is_some_and(|(_, node)| node.name == old))
+            .cloned()
+            .collect()
     }
 
     /// The action that takes the place of a step's own when the new members replace the old ones.
@@ -95,8 +106,25 @@ impl Plan {
                 }
                 Kind::TakePort(TakePort { primary_port, ..take })
             }
+            Kind::TakePort(take) if take.rest_port => {
+                Kind::TakePort(TakePort { poolers: self.poolers_of(&take.old.as_ref()?.name), ..take })
+            }
+            Kind::ConvertMember(mut convert) => {
+                // The new leader has an old member's REST port by then.
+                let scope = convert.new_members.first()?.scope.clone();
+                let moved = |old: &Patroni| Patroni { scope: scope.clone(), ..old.clone() };
+                convert.new_members.extend(convert.old_members.iter().map(moved));
+                convert.pauses_old = true;
+                Kind::ConvertMember(convert)
+            }
             _ if step.finish == Finish::StopOld => {
-                Kind::TakePort(TakePort { rest_port: true, ..self.successor(&step.node_name()?)? })
+                let old = step.node()?;
+                let alone = TakePort {
+                    poolers: self.poolers_of(&old.name),
+                    old: Some(old.clone()),
+                    ..TakePort::default()
+                };
+                Kind::TakePort(TakePort { rest_port: true, ..self.successor(&old.name).unwrap_or(alone) })
             }
             _ => return None,
         };

@@ -66,6 +66,8 @@ pub enum Each {
     BesideOld,
     /// Each new node, if it takes over the old Patroni's service.
     WithTakeover,
+    /// The same, if members are borrowed.
+    BorrowedWithTakeover,
     /// One step for each new node, only if data checksums are to be enabled.
     WithChecksums,
     /// One step, only if Patroni manages the old cluster.

@@ -138,9 +138,21 @@ impl TrafficTopology {
         }
     }
 
-    /// Where clients reach the primary of a cluster, as libpq parameters.
+    /// Whether each switchover exchanges the ports of the primaries.
+    pub fn swaps_ports(&self) -> bool {
+        self.old.what.swaps_port
+    }
+
+    /// The port of a node while the cluster `writer` accepts writes.
+    pub fn port(&self, node: &Node, writer: Side) -> u32 {
+        let other = [&self.old.what, &self.new.what].into_iter().find(|other| other.name != node.name);
+        other.filter(|_| node.swaps_port && writer == Side::New).unwrap_or(node).port
+    }
+
+    /// Where clients reach the primary of a cluster while it accepts writes, as libpq parameters.
     pub fn address(&self, side: Side) -> String {
-        let Node { address, port, .. } = &self.leader(side).what;
+        let node = &self.leader(side).what;
+        let (address, port) = (&node.address, self.port(node, side));
         format!("host={address} port={port}")
     }
 }

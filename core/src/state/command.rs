@@ -446,6 +446,15 @@ impl Command {
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if plan.needs_format_13() =>
+            {
+                15
+            }
+            Command::ChangeRoutes { change, .. } if change.has_balancer_on_new() => 15,
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if plan.replaces_members() =>
             {
                 14

@@ -21,6 +21,15 @@ pub struct RouteChange {
     pub shared_hosts: BTreeSet<String>,
 }
 
+impl RouteChange {
+    /// Releases before storage format 13 refuse that.
+    pub(super) fn has_balancer_on_new(&self) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(&step.action.kind, Some(Kind::StageBalancer(stage)) if stage.on_new))
+    }
+}
+
 pub(super) fn change(operation: &mut Operation, change: &RouteChange) -> Result<(), Diagnostic> {
     let refusal = |message: &str| Err(Diagnostic::new(Code::ClusterDefinitionInUse, message));
     let (traffic, topology) = (&mut operation.traffic, operation.plan.traffic_topology());
@@ -28,18 +37,26 @@ pub(super) fn change(operation: &mut Operation, change: &RouteChange) -> Result<
     let leaders = [Side::Old, Side::New].map(|side| topology.as_ref()?.party(side));
     for step in &added {
         match &step.action.kind {
+            _ if topology.as_ref().is_some_and(|all| all.swaps_ports()) => {
+                return refusal(
+                    "the servers exchange their ports, so a pooler or balancer follows without being declared",
+                );
+            }
             Some(Kind::StagePooler(stage))
                 if stage.writer == traffic.writer.message()
                     && [&stage.old_leader, &stage.new_leader] == leaders.each_ref() => {}
-            Some(Kind::StageBalancer(_)) if traffic.writer == Side::Old => {}
-            Some(Kind::StageBalancer(_)) => {
-                return refusal("a balancer can be added only while the old cluster accepts writes");
-            }
+            Some(Kind::StageBalancer(stage)) if stage.on_new == (traffic.writer == Side::New) => {}
             _ => return refusal("a primary has changed meanwhile"),
         }
         if operation.abandoned.contains(&step.host) {
             return refusal(&format!("host {} has been abandoned", step.host));
         }
+    }
+    // A switchover changes the share only if there is a balancer.
+    if topology.is_some_and(|all| all.balancers.is_empty())
+        && added.iter().any(|step| matches!(step.action.kind, Some(Kind::StageBalancer(_))))
+    {
+        traffic.reads = if traffic.writer == Side::New { 100 } else { 0 };
     }
     let plan = Arc::make_mut(&mut operation.plan);
     let removed = plan

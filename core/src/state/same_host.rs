@@ -73,18 +73,41 @@ impl Operation {
         })
     }
 
+    /// Whether a conversion would stop the last old standby, by whose Patroni a load balancer routes the readers.
+    pub fn conversion_strands_readers(&self) -> bool {
+        let old = self
+            .plan
+            .traffic_topology()
+            .into_iter()
+            .flat_map(|all| all.nodes)
+            .filter(|(side, _)| *side == Side::Old);
+        self.plan.member_poolers().next().is_some() && self.convertible().next().is_some() && old.count() == 2
+    }
+
     /// The steps of the retire phase to run now. Servers stop together. Everything else happens on one host at a time:
-    /// the old primary is converted last, and the new primary changes its port first.
+    /// the old primary is converted last, unless readers depend on its standbys, and the new primary changes its port first.
     pub(super) fn next_to_retire(&self) -> Vec<&str> {
+        let exists = |step: &PlannedStep| {
+            self.plan.steps.iter().all(|other| {
+                other.finish != Finish::Convert || other.host != step.host || self.is_done(other)
+            })
+        };
         let rank = |step: &&PlannedStep| match step.finish {
+            Finish::Convert if self.is_converting(step) => (1, false),
+            Finish::TakeService
+                if matches!(&step.action.kind, Some(Kind::TakePort(take)) if take.rest_port)
+                    && exists(step) =>
+            {
+                (2, self.is_on_primary(step))
+            }
             // Patroni would promote an old standby.
             Finish::StopOld if self.replaces_members() => {
-                (1, matches!(step.action.kind, Some(Kind::StopLeader(_))))
+                (3, matches!(step.action.kind, Some(Kind::StopLeader(_))))
             }
-            Finish::Convert if self.is_converting(step) => (1, false),
-            Finish::Convert | Finish::TakeService => (2, self.is_on_primary(step)),
-            Finish::TakePort => (3, !self.is_on_primary(step)),
-            Finish::RemoveOld => (4, false),
+            Finish::Convert => (4, self.is_on_primary(step) != self.replaces_members()),
+            Finish::TakeService => (5, self.is_on_primary(step)),
+            Finish::TakePort => (6, !self.is_on_primary(step)),
+            Finish::RemoveOld => (7, false),
             _ => (0, false),
         };
         let mut steps = Vec::from_iter(self.to_retire().filter_map(|id| self.plan.step(id)));
@@ -159,12 +182,13 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
             .is_some_and(|topology| topology.poolers.len() + topology.balancers.len() > members)
     };
     let without_port = |node: Option<Node>| Some(node?.patroni?.rest.rsplit_once(':')?.0.to_owned());
-    let stays = |step: &PlannedStep| {
-        step.finish == Finish::StopOld
-            && step
-                .node_name()
-                .and_then(|old| plan.successor(&old))
-                .is_none_or(|take| without_port(take.old) != without_port(take.node))
+    let stays = |step: &PlannedStep| match &step.action.kind {
+        Some(Kind::TakePort(take)) => without_port(take.old.clone()) != without_port(take.node.clone()),
+        _ => {
+            step.finish == Finish::StopOld
+                && !plan.borrows()
+                && step.node_name().and_then(|old| plan.successor(&old)).is_none()
+        }
     };
     let (message, hint) = if keeps_old && plan.borrows() {
         (
@@ -175,6 +199,15 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
         (
             "--take-port and --remove-old require that the new cluster accepts writes, and that each of its nodes is on the host of an old node",
             "Omit these options.",
+        )
+    } else if !takeover.take_port
+        && !takeover.is_late
+        && members > 0
+        && plan.steps.iter().any(|step| step.conversion().is_some())
+    {
+        (
+            "a load balancer that checks the old members would find none after their conversion",
+            "Add --take-port.",
         )
     } else if takeover.take_port && is_routed() {
         (

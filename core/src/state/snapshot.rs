@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 11;
+const SNAPSHOT_VERSION: u32 = 12;
+/// What it writes while no plan exchanges ports, or has a takeover of borrowed members.
+const WITHOUT_SWAPS: u32 = 11;
 /// What it writes while no plan replaces Patroni members or is changing its poolers.
 const WITHOUT_MEMBERS: u32 = 10;
 /// What it writes while no plan has a logical copy.
@@ -63,12 +65,14 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self
+        let version = if self.operations.values().any(|operation| operation.plan.needs_format_13()) {
+            SNAPSHOT_VERSION
+        } else if self
             .operations
             .values()
             .any(|operation| operation.plan.replaces_members() || !operation.traffic.routes.is_empty())
         {
-            SNAPSHOT_VERSION
+            WITHOUT_SWAPS
         } else if self.operations.values().any(|operation| operation.plan.is_copy()) {
             WITHOUT_MEMBERS
         } else if self.operations.values().any(|operation| operation.plan.needs_format_10()) {

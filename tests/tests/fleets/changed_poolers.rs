@@ -1,6 +1,8 @@
 //! Poolers and balancers join and leave an operation that is ready for switchover.
 
 use anyhow::{Context, Result, ensure};
+use pgleap_tests::failovers::TIMEOUT;
+use pgleap_tests::harness::eventually;
 use pgleap_tests::ledger;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, Side};
@@ -30,14 +32,13 @@ async fn are_moved_from_then_on() -> Result<()> {
     let refusal = s.dry_run(Side::New).await?.text();
     ensure!(refusal.contains("no pooler is declared"), "{refusal}");
     s.fleet.file = all;
-    ensure!(
-        s.fleet
-            .apply()
-            .await
-            .is_err_and(|error| format!("{error:#}").contains("a balancer can be added only"))
-    );
-    s.fleet.file.balancers.clear();
     s.fleet.apply().await?;
+    eventually("all reads on the new cluster", TIMEOUT, async || {
+        let traffic =
+            s.fleet.status(&s.fleet.name).await?.and_then(|status| status.traffic).context("the traffic")?;
+        Ok(traffic.balancers.first().filter(|one| one.effective == 100).map(drop))
+    })
+    .await?;
     s.switch().await?;
     s.poolers_point_to(Side::Old).await?;
 

@@ -32,8 +32,13 @@ async fn readme_commands_work_as_written() -> Result<()> {
     let section =
         include_str!("../../../README.md").split_once("**Upgrade one server**").context("the section")?.1;
     for line in section.split("```").nth(1).context("the commands")?.trim().lines() {
-        println!("$ {line}\n{}", host.ssh(&format!("exec 2>&1; {line}"))?);
+        println!("$ {line}\n{}", hosts.machine("h1").ssh(&format!("exec 2>&1; {line}"))?);
+        if line.starts_with("pgleap switchover") {
+            clients_follow(&mut hosts, line).await?;
+        }
     }
+    let host = hosts.machine("h1");
+    host.ssh("systemctl is-active postgresql@18-main && ! ls /etc/systemd/system/pgleap* && grep -q switchover pgleap-main-*-audit.json")?;
     let left = host.ssh("ls -d /etc/pgleap /var/lib/pgleap/* /root/.config/pgleap; systemctl is-active pgleap-agent pgleap-coordinator; true")?;
     ensure!(Vec::from_iter(left.split_whitespace()) == ["inactive"; 2], "{left}");
     let query = "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -p 5432 -XAtc \"SELECT left(version(), 13), count(*) FROM pgbench_accounts\"";
@@ -54,4 +59,32 @@ async fn readme_commands_work_as_written() -> Result<()> {
     let settings = hosts.machine("h1").ssh(SETTINGS)?;
     ensure!(settings == "18/main 8 7MB 200MB", "{settings}");
     Ok(())
+}
+
+/// After a switchover: through a rollback, a killed agent, a reboot and a stopped server.
+async fn clients_follow(hosts: &mut Hosts, switchover: &str) -> Result<()> {
+    let until = async |hosts: &Hosts, line: &str| {
+        eventually(line, TIMEOUT, async || hosts.machine("h1").ssh(line).map(Some)).await
+    };
+    let write = |major| {
+        format!(
+            "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -h /tmp -p 5432 -XAtc 'UPDATE pgbench_branches SET bbalance = bbalance + 1 RETURNING version()' \
+         | grep 'SQL {major}' && systemctl status postgresql@{major}-main | grep {major}/bin/postgres"
+        )
+    };
+    let host = hosts.machine("h1");
+    host.ssh(&write(18))?;
+    println!("{}", host.ssh("pgleap reverse main")?);
+    host.ssh(&write(15))?;
+    let stopped =
+        "timeout 100 tail -s 0.01 -f --pid=$(head -n 1 /var/lib/postgresql/15/main/postmaster.pid) /dev/null";
+    host.ssh(&format!("({stopped}; systemctl kill -s KILL pgleap-agent) & {switchover}"))?;
+    host.ssh(&format!("{} && sync", write(18)))?;
+    hosts.power_off("h1")?;
+    hosts.power_on("h1").await?;
+    until(hosts, &write(18)).await?;
+    until(hosts, "systemctl stop postgresql@18-main; pgleap status main | grep -A 3 'clients are DOWN' | grep 'pg_ctlcluster 18 main start'").await?;
+    hosts.machine("h1").ssh("systemctl restart pgleap-agent")?;
+    until(hosts, &write(18)).await?;
+    until(hosts, "cd /; runuser -u postgres -- psql -p 5433 -XAtc 'SELECT left(version(), 13), bbalance FROM pgbench_branches' | grep -x 'PostgreSQL 15|5'").await.map(drop)
 }

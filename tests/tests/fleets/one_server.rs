@@ -1,4 +1,4 @@
-//! `pgleap local` without systemd, under the load of clients that try both ports.
+//! `pgleap local` without systemd, under the load of clients that know only the old port.
 
 use anyhow::{Result, ensure};
 use pgleap_tests::failovers::TIMEOUT;
@@ -35,21 +35,18 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
         new_port.number,
         base.binaries.postgres("18")?.display()
     );
-    let mut both = old.direct("shop");
-    both.host("127.0.0.1")
-        .port(new_port.number)
-        .target_session_attrs(tokio_postgres::config::TargetSessionAttrs::ReadWrite);
-    let load = Ledger::start(vec![Target::new("shop", both)], ledger::Options::light(20.0)).await?;
+    let load =
+        Ledger::start(vec![Target::new("shop", old.direct("shop"))], ledger::Options::light(20.0)).await?;
     let prepare = ["start main --accept-warnings", "watch main --until-idle"];
     let (there, back) = (
         "switchover main --accept direct-clients,materialized-views",
-        "reverse main --accept direct-clients,materialized-views",
+        "reverse main --accept materialized-views",
     );
     let remove = "finish main --yes --remove-old --accept loss:uninspected:local";
     for line in [
         &[&setup, &setup, "check main"][..],
         &prepare,
-        &["cancel main --yes --wait"],
+        &[there, back, "cancel main --yes --wait"],
         &prepare,
         &[there, back, there, "finish main --yes", "finish main --yes --take-port", remove, "local remove"],
     ]
@@ -69,7 +66,7 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
                     && old.data_dir.exists()
             );
         }
-        pgleap(line).await?;
+        println!("{}", pgleap(line).await?.lines().last().unwrap_or_default());
         let before = load.acknowledged();
         eventually("clients to commit", TIMEOUT, || async {
             Ok((load.acknowledged() > before + 5).then_some(()))

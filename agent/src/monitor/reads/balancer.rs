@@ -208,9 +208,9 @@ pub async fn preflight(balancer: &Balancer) -> Result<Vec<String>> {
     Ok(servers(balancer).await?.1)
 }
 
-/// Records the current weights of a balancer's servers, and starts to manage the balancer at 0 percent. If
+/// Records the current weights of a balancer's servers, and starts to manage the balancer at this share. If
 /// it is already managed, its share is unchanged.
-pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer) -> Result<()> {
+pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer, percent: u32) -> Result<()> {
     let mut guards = GUARDS.lock().await;
     let known: Option<KeptBalancer> = records::load(state_dir, operation, &balancer.name)?;
     let record = match known.filter(|record| !record.ending) {
@@ -221,7 +221,7 @@ pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer) -> Re
             Runtime(&balancer.socket).require_admin().await?;
             let found: BTreeMap<String, u32> =
                 listed(balancer).await?.into_iter().map(|one| (one.status.name, one.status.weight)).collect();
-            let record = KeptBalancer { balancer: balancer.clone(), percent: 0, found, ending: false };
+            let record = KeptBalancer { balancer: balancer.clone(), percent, found, ending: false };
             records::save(state_dir, operation, &balancer.name, &record)?;
             record
         }

@@ -298,6 +298,7 @@ mod tests {
             health_listen: None,
             agent_check_listen: None,
             max_saved_size: None,
+            start_triggers: Default::default(),
             programs: Vec::new(),
             hook: Vec::new(),
             archive: Vec::new(),

@@ -12,6 +12,7 @@ use crate::pg::data_dir;
 use crate::state::records;
 use crate::step::route::keep_traffic::KeepTrafficStep;
 use crate::step::{Probe, Step, verify_by_probe};
+use crate::upgrade::config_file;
 
 /// See [`ConvertMember`].
 pub struct ConvertMemberStep(pub ConvertMember);
@@ -33,7 +34,6 @@ impl Step for ConvertMemberStep {
         }
         old.check_removable(&cx.config)?;
         new.check_file()?;
-        check_config_dir(node)?;
         if !cx.finishing {
             old.check_dispensable(&cx.config).await?;
         }
@@ -41,12 +41,20 @@ impl Step for ConvertMemberStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let member = required(&self.0.member, "member")?;
+        let (member, node) = (required(&self.0.member, "member")?, required(&self.0.node, "node")?);
         let (old, new) = (Daemon::of_request(cx, &self.0.member)?, Daemon::of_request(cx, &self.0.node)?);
         check_has_leader(&cx.config, &self.0.new_members).await?;
+        if !old.has_left() && check_config_dir(node).is_err() && cx.confine(&node.config_file).is_ok() {
+            config_file::copy_rules(cx, member, node).await?;
+        }
+        check_config_dir(node)?;
         self.stop_monitor(cx).await?;
+        if self.0.pauses_old {
+            old.stop_without_failover(&cx.config, &self.0.old_members).await?;
+        }
         old.leave(cx).await?;
         data_dir::remove(&cx.config, member, Evidence::Command).await?;
+        super::remove_old::remove_fence(cx, member)?;
         new.join(cx).await
     }
 
@@ -66,6 +74,7 @@ impl Step for ConvertMemberStep {
                 data_dir::remove(&cx.config, member, Evidence::Command).await?;
             }
         }
+        config_file::remove(cx, node)?;
         old.join(cx).await
     }
 }

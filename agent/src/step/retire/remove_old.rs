@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, RemoveOld};
 
 use crate::context::Context;
@@ -51,11 +52,7 @@ impl Step for RemoveOldStep {
         for old in &self.0.old {
             config_file::disable_start(cx, old)?;
             data_dir::remove(&cx.config, old, Evidence::Command).await?;
-            // Without the data, a fence in a separate configuration directory has nothing to protect.
-            let rules = Path::new(&old.config_file).with_file_name("pg_hba.conf");
-            if cx.config.allows(&rules) && rules.exists() {
-                HbaFile::at(&rules.to_string_lossy())?.restore()?;
-            }
+            remove_fence(cx, old)?;
             cx.report.log("pgleap", format!("removed \"{}\"", old.data_dir));
         }
         Ok(())
@@ -68,6 +65,15 @@ impl Step for RemoveOldStep {
     async fn undo(&self, _: &Context) -> Result<()> {
         Ok(())
     }
+}
+
+/// Without the data, a fence in a separate configuration directory has nothing to protect.
+pub(super) fn remove_fence(cx: &Context, old: &Node) -> Result<()> {
+    let rules = Path::new(&old.config_file).with_file_name("pg_hba.conf");
+    if cx.config.allows(&rules) && rules.exists() {
+        HbaFile::at(&rules.to_string_lossy())?.restore()?;
+    }
+    Ok(())
 }
 
 /// The first field of the control file, which `pg_upgrade --link` has renamed in a seed.

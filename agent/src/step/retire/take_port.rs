@@ -10,11 +10,11 @@ use super::take_rest_port::checkpoint;
 use crate::context::Context;
 use crate::error::{Result, StepError, WithContext, required};
 use crate::patroni::Daemon;
-use crate::pg::ctl::{self, StopMode};
+use crate::pg::ctl;
 use crate::pg::{auto_conf, settings, sql, standby};
 use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::{config_file, old_layout};
+use crate::upgrade::{config_file, old_layout, one_server};
 use crate::wait::Wait;
 
 /// See [`TakePort`].
@@ -76,8 +76,10 @@ impl TakePortStep {
         let (node, moved) = (required(&self.0.node, "node")?, self.moved()?);
         let (data_dir, port) = (cx.confine(&node.data_dir)?, moved.port.to_string());
         // A server that cannot bind its port would stay down.
-        std::net::TcpListener::bind(format!("0.0.0.0:{port}"))
-            .with_context(|| format!("port {port} is not free"))?;
+        if !self.has_port().await? {
+            std::net::TcpListener::bind(format!("0.0.0.0:{port}"))
+                .with_context(|| format!("port {port} is not free"))?;
+        }
         let old = required(&self.0.old, "old")?;
         config_file::disable_start(cx, old)?;
         if let Some(patroni) = &node.patroni {
@@ -106,7 +108,7 @@ impl TakePortStep {
             }
             Err(_) => false,
         };
-        ctl::manager(node).stop(StopMode::Fast).await?;
+        one_server::stop(node).await?;
         // In a connection string, the last value counts.
         let upstream =
             format!("{} port={}", settings::configured(node, "primary_conninfo").await?, self.0.primary_port);
@@ -115,25 +117,26 @@ impl TakePortStep {
             standby::is_configured(data_dir).then_some(("primary_conninfo", Some(upstream.as_str()))),
         );
         auto_conf::edit(data_dir, &changes)?;
-        old_layout::adopt(cx, node, old, is_alone).await?;
-        // The log gets the name that Debian's tools expect.
-        let name = config_file::debian_name(node).unwrap_or(&node.name).to_owned();
-        ctl::manager(&Node { name, ..moved }).start(&[]).await
+        let adopted = old_layout::adopt(cx, node, old, is_alone).await;
+        one_server::start(&cx.config, &moved).await.and(adopted)
     }
 }
 
 #[async_trait]
 impl Step for TakePortStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        cx.confine(&self.moved()?.data_dir)?;
-        let is_done = self.serves(true).await.unwrap_or(false) && self.poolers(cx)?.are_released();
+        let node = self.moved()?;
+        cx.confine(&node.data_dir)?;
+        let is_done = !old_layout::is_pending(&node)
+            && self.serves(true).await.unwrap_or(false)
+            && self.poolers(cx)?.are_released();
         Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (poolers, moved) = (self.poolers(cx)?, self.moved()?);
         let restarted = async {
-            if !self.has_port().await? {
+            if !self.has_port().await? || old_layout::is_pending(&moved) {
                 self.restart(cx).await?;
             }
             self.wait(false).await

@@ -7,7 +7,7 @@ use pgleap_proto::step::{Output, TakePort};
 use crate::context::Context;
 use crate::error::{Result, required};
 use crate::patroni::Daemon;
-use crate::pg::{sql, standby};
+use crate::pg::{data_dir, sql, standby};
 use crate::pooler::member::FALL_TIME;
 use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step};
@@ -15,19 +15,36 @@ use crate::step::{Probe, Step};
 /// See [`TakePort`].
 pub struct TakeRestPortStep(pub TakePort);
 
+impl TakeRestPortStep {
+    /// For a member without a successor. Its poolers get their files back once the load balancer has left them.
+    async fn retire(&self, cx: &Context, member: &Node) -> Result<()> {
+        Daemon::of_request(cx, &self.0.old)?.leave(cx).await?;
+        let Some(node) = self.0.poolers.iter().find_map(|pooler| pooler.member()?.0.new.first()) else {
+            return Ok(());
+        };
+        let poolers = Neighbors { cx, poolers: &self.0.poolers, node };
+        tokio::time::sleep(FALL_TIME).await;
+        poolers.point(member).await?;
+        poolers.release().await
+    }
+}
+
 #[async_trait]
 impl Step for TakeRestPortStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let old = Daemon::of_request(cx, &self.0.old)?;
         if !old.has_left() {
             old.check_removable(&cx.config)?;
-            Daemon::of_request(cx, &self.0.node)?.check_takeover(&cx.config)?;
+            if self.0.node.is_some() {
+                Daemon::of_request(cx, &self.0.node)?.check_takeover(&cx.config)?;
+            }
         }
         Ok(Probe::Ready)
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let (node, member) = (required(&self.0.node, "node")?, required(&self.0.old, "old")?);
+        let member = required(&self.0.old, "old")?;
+        let Some(node) = &self.0.node else { return self.retire(cx, member).await };
         let (old, new) = (Daemon::of_request(cx, &self.0.old)?, Daemon::of_request(cx, &self.0.node)?);
         let address =
             Patroni { scope: new.scope().to_owned(), ..required(&member.patroni, "patroni")?.clone() };
@@ -36,14 +53,15 @@ impl Step for TakeRestPortStep {
         let is_primary = !sql::in_recovery(&sql::connect_any(node).await?).await?;
         if !moved.is_running().await.unwrap_or(false) {
             // Writers arrive as soon as the port has changed hands.
-            if is_primary {
+            if is_primary || data_dir::is_empty(member)? {
                 poolers.point(node).await?;
             }
             checkpoint(member).await;
             new.take_rest_port(cx, &old, &moved).await?;
         }
         old.stop_server().await?;
-        if !is_primary && !standby::is_configured(member.data_dir.as_ref()) {
+        // The load balancer has to find this host again before the next old member stops, or to take the writers off it.
+        if data_dir::is_empty(member)? || !is_primary && !standby::is_configured(member.data_dir.as_ref()) {
             tokio::time::sleep(FALL_TIME).await;
         }
         poolers.point(node).await

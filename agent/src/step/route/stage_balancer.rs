@@ -1,5 +1,5 @@
-//! `stage_balancer`: checks a load balancer and starts to manage its weights, at first with no reads on the
-//! new cluster.
+//! `stage_balancer`: checks a load balancer and starts to manage its weights, at first with all reads on the
+//! cluster that accepts writes.
 //!
 //! The step changes only the weights of the listed servers, and records the original ones. The undo restores
 //! them, except after a `finish`.
@@ -31,7 +31,13 @@ impl Step for StageBalancerStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        balancer::stage(&cx.config.state_dir, &cx.operation, self.balancer()?).await
+        balancer::stage(
+            &cx.config.state_dir,
+            &cx.operation,
+            self.balancer()?,
+            if self.0.on_new { 100 } else { 0 },
+        )
+        .await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {

@@ -45,7 +45,7 @@ fn runs(old_major: u32, new_major: u32) -> &'static [Run] {
 }
 
 fn command(node: &Node, run: &Run, jobs: u32) -> Program {
-    let (port, jobs) = (node.port.to_string(), jobs.max(1).to_string());
+    let (port, jobs) = (crate::pg::ctl::port(node).to_string(), jobs.max(1).to_string());
     program(node, "vacuumdb")
         .args(["--all", "--verbose", "--jobs", &jobs])
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])

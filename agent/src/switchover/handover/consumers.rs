@@ -55,7 +55,10 @@ impl Participant for Consumers {
                 Ok(()) => {
                     notes.push(format!(
                         "replication slot \"{}\" moves to node {}; its consumer has to connect to {} port {}",
-                        consumer.slot, node.name, node.address, node.port
+                        consumer.slot,
+                        node.name,
+                        node.address,
+                        target.view.port_for_writes()
                     ));
                     handover.consumers.push(consumer);
                 }

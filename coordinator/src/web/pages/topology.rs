@@ -101,7 +101,7 @@ fn node(
     (side, writer): (Side, Side),
     at: &OnHost<Node>,
 ) -> Markup {
-    let Node { name, address, port, .. } = &at.what;
+    let (Node { name, address, .. }, port) = (&at.what, topology.port(&at.what, writer));
     let observed = status.traffic.iter().flat_map(|traffic| &traffic.nodes).find(|node| node.name == *name);
     let planned = if topology.leader(side).what.name == *name { "primary" } else { "standby" };
     html! {

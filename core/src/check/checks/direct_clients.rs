@@ -22,6 +22,7 @@ fn run(view: &View<'_>) -> Verdict {
     let hint = "Add a [[cluster.pooler]] for what they connect through (PgBouncer, PgCat, PgDog or your own hook), or redirect them yourself. In that case, the switchover requires --accept direct-clients.";
     Some(match (poolers.is_empty(), groups.is_empty()) {
         (_, true) => Vec::new(),
+        _ if view.cluster.swaps_ports() => Vec::new(),
         (true, false) => vec![Problem::note(
             subject,
             format!(

@@ -37,12 +37,9 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             reader.fault(&path, message, hint);
         }
         let is_side_by_side = old.nodes.len() == new.nodes.len()
-            && !cluster.borrows()
             && new.nodes.iter().all(|node| cluster.neighbor(node).is_some());
-        if new.patroni.as_ref().is_some_and(|patroni| patroni.takeover)
-            && !(old.patroni.is_some() && is_side_by_side)
-        {
-            let message = "requires an old cluster under Patroni with a new node beside each member";
+        if cluster.has_takeover() && !(old.patroni.is_some() && (is_side_by_side || cluster.borrows())) {
+            let message = "requires an old cluster under Patroni with a new node beside each member, or with borrowed members";
             reader.fault(&format!("cluster[{c}].new.patroni.takeover"), message, "Remove it.");
         }
         seed(cluster, c, reader);

@@ -38,6 +38,19 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             };
             reader.fault(&key, message, hint);
         }
+        let is_one_server = matches!((&cluster.old.nodes[..], &cluster.new.nodes[..]), ([old], [new]) if (&old.host, &old.address) == (&new.host, &new.address));
+        if cluster.new.swap_ports
+            && !(is_one_server && cluster.old.patroni.is_none() && cluster.new.patroni.is_none())
+        {
+            let message = "requires one old and one new node with the same host and address, without Patroni";
+            reader.fault(&format!("cluster[{c}].new.swap_ports"), message, "Remove it.");
+        }
+        for (n, service) in cluster.services.iter().enumerate() {
+            let key = format!("cluster[{c}].service[{n}].node");
+            if cluster.old.nodes.iter().all(|node| node.name != service.node) && !reader.is_faulty(&key) {
+                reader.fault(&key, "there is no such old node", "Use the name of a [[cluster.old.node]].");
+            }
+        }
         for (n, pooler) in cluster.poolers.iter().enumerate() {
             let path = pooler_path(c, n);
             let (key, process) = match &pooler.kind {
@@ -104,10 +117,10 @@ fn member_fault(cluster: &ClusterSpec, pooler: &PoolerSpec) -> Option<(&'static 
         ("cannot be combined with endpoints", "Remove old_endpoint and new_endpoint.")
     } else if cluster.old.patroni.is_none() || cluster.new.patroni.is_none() {
         ("Patroni must manage both clusters", "Add [cluster.old.patroni] and [cluster.new.patroni].")
-    } else if cluster.borrows() {
+    } else if cluster.borrows() && !cluster.has_takeover() {
         (
             "a borrowed or replaced member would leave its pooler without a role",
-            "Run the new nodes side by side, or on new hosts.",
+            "Set takeover in [cluster.new.patroni], or run the new nodes side by side.",
         )
     } else {
         return None;

@@ -27,6 +27,7 @@ pub(in crate::plan) fn convert_member(draft: &Draft<'_>, node: &NewNodeSpec) -> 
         member: draft.neighbor(node),
         node: Some(cluster.served_node(node)),
         old_members: old_members(draft),
+        pauses_old: false,
         new_members: new
             .nodes
             .iter()
@@ -49,19 +50,30 @@ pub(in crate::plan) fn remove_old(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
     }))
 }
 
-pub(in crate::plan) fn take_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+fn take(draft: &Draft<'_>, node: &NewNodeSpec, what: TakePort) -> Action {
     of(Kind::TakePort(TakePort {
         node: Some(draft.cluster.served_node(node)),
         old: draft.neighbor(node),
-        ..TakePort::default()
+        ..what
     }))
 }
 
+pub(in crate::plan) fn take_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    take(draft, node, TakePort::default())
+}
+
+pub(in crate::plan) fn take_rest_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    take(draft, node, TakePort { rest_port: true, ..TakePort::default() })
+}
+
 pub(in crate::plan) fn take_service(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
-    of(Kind::TakePort(TakePort {
-        node: Some(draft.cluster.served_node(node)),
-        old: draft.neighbor(node),
-        old_members: old_members(draft),
-        ..TakePort::default()
-    }))
+    let all = draft.cluster.new.nodes.iter().chain(&draft.cluster.new.later);
+    take(
+        draft,
+        node,
+        TakePort {
+            old_members: all.filter_map(|node| draft.neighbor(node)?.patroni).collect(),
+            ..TakePort::default()
+        },
+    )
 }

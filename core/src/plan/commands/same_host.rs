@@ -42,3 +42,8 @@ pub(in crate::plan) fn take_service(_: &Draft<'_>, _: &NewNodeSpec) -> Vec<Strin
             .to_owned(),
     ]
 }
+
+pub(in crate::plan) fn take_rest_port(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
+    let old = draft.cluster.neighbor(node).map_or("", |old| &old.rest);
+    vec![format!("# set restapi.listen and restapi.connect_address to those of {old}, and reload Patroni")]
+}

@@ -42,6 +42,7 @@ fn the_documentation_is_the_table() {
             Each::BorrowedReplica => "each new standby, if it is borrowed",
             Each::Replacing => "each new node, if it replaces a member",
             Each::BesideOld => "each new node, if its host has an old node",
+            Each::BorrowedWithTakeover => "each new node, with `takeover` and borrowed members",
             Each::WithTakeover => "each new node, with `takeover`",
             Each::WithChecksums => "each new node, with `enable_checksums`",
             Each::Retired | Each::Old => "each old node",
@@ -69,6 +70,7 @@ fn the_documentation_is_the_table() {
             | Each::Replacing
             | Each::BesideOld
             | Each::WithTakeover
+            | Each::BorrowedWithTakeover
             | Each::WithChecksums => "*node*",
             Each::Pooler => "*pooler*",
             Each::Balancer => "*balancer*",

@@ -208,6 +208,7 @@ fn every_row_generates_steps_and_the_topology_is_complete() {
                 | Each::Replacing
                 | Each::BesideOld
                 | Each::WithTakeover
+                | Each::BorrowedWithTakeover
                 | Each::WithChecksums => 0,
                 Each::Pooler => 5,
             })

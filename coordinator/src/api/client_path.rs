@@ -1,0 +1,149 @@
+//! Whether new clients reach the cluster that accepts writes: through each PgBouncer, and at each declared service.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use pgleap_common::quote::sh;
+use pgleap_core::fleet::{ServiceSpec, parse_cached};
+use pgleap_core::plan::{OnHost, Side, TrafficTopology};
+use pgleap_core::state::{Operation, Status};
+use pgleap_proto::agent::{InspectRequest, ServiceFacts, ServiceQuery};
+use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::traffic::pooler;
+use pgleap_proto::{Code, Diagnostic};
+
+use super::Api;
+use crate::driver::TrafficNow;
+use crate::explain::no_response;
+
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+
+impl Api {
+    /// The PgBouncers through which a new client would not reach the cluster that accepts writes.
+    pub(super) async fn client_path(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+    ) -> Vec<FollowerProblem> {
+        let poolers = topology.poolers.iter().filter(|at| {
+            matches!(at.what.kind, Some(pooler::Kind::Pgbouncer(_)))
+                && !operation.abandoned.contains(&at.host)
+                // A member that has left the old cluster gets no clients.
+                && at.what.member().is_none_or(|(_, old)| topology.nodes.iter().any(|(_, node)| node.what.name == old.name))
+        });
+        let calls = poolers.map(|at| async move {
+            let reply = tokio::time::timeout(
+                CHECK_TIMEOUT,
+                self.query_pooler(operation, topology, at, &operation.id),
+            )
+            .await;
+            let error =
+                reply.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(CHECK_TIMEOUT)))).err()?;
+            let (message, cure) = match at.what.member() {
+                _ if error.is(Code::ClientPathBroken) => (error.message, error.hint),
+                // The load balancer does not notice that. For other poolers, there is a reminder.
+                Some(_) => (
+                    format!("could not check pooler {}: {}", at.what.name, error.message),
+                    format!("Check PgBouncer and pgleap-agent on host \"{}\".", at.host),
+                ),
+                None => return None,
+            };
+            Some(problem(message, cure))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// The services of the fleet file at which a login fails, or reaches the wrong server.
+    pub(super) async fn try_services(&self, operation: &Operation) -> Vec<FollowerProblem> {
+        let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
+        let Some(cluster) = fleet.as_ref().and_then(|fleet| fleet.cluster(&operation.plan.cluster)) else {
+            return Vec::new();
+        };
+        let major =
+            if operation.traffic.writer == Side::Old { cluster.old.version } else { cluster.new.version };
+        let calls = cluster.services.iter().map(|service| async move {
+            let ServiceSpec { node, address, port, database, sslmode, writes } = service.clone();
+            let from = cluster.old.nodes.iter().find(|old| old.name == node && !operation.abandoned.contains(&old.host))?;
+            let at = OnHost { host: from.host.clone(), agent: from.agent.clone(), what: cluster.old_node(from) };
+            let login = Conninfo { host: address.clone(), port, sslmode, ..cluster.reach_old(from) };
+            let query = ServiceQuery { node: Some(at.what.clone()), login: Some(login), database };
+            let request = InspectRequest { service: Some(query), ..InspectRequest::default() };
+            let reason = match self.inspect_host(&at, request, false, CHECK_TIMEOUT).await.map(|reply| reply.service) {
+                // A declared balancer may send readers to either cluster.
+                Ok(Some(found)) => fault(&found, writes, Some(major).filter(|_| writes || cluster.balancers.is_empty()))?,
+                Ok(None) => format!("cannot be tried by the release of the agent on host {}", at.host),
+                Err(error) => format!("could not be tried on host {}: {error}", at.host),
+            };
+            let hint = "Check the load balancer, its health checks and the poolers behind it. After a switchover, you can roll back.";
+            Some(problem(format!("a new connection to {address} port {port} {reason}"), hint.to_owned()))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+}
+
+fn fault(found: &ServiceFacts, writes: bool, major: Option<u32>) -> Option<String> {
+    if !found.error.is_empty() {
+        Some(format!("fails: {}", found.error))
+    } else if major.is_some_and(|major| major != found.major) {
+        Some(format!("reaches PostgreSQL {}, which is the subscriber", found.major))
+    } else {
+        (writes && !found.accepts_writes).then(|| "reaches a read-only server".to_owned())
+    }
+}
+
+fn problem(message: String, cure: String) -> FollowerProblem {
+    let (kind, code) = ("client-path".to_owned(), Code::ClientPathBroken.to_string());
+    FollowerProblem { kind, code, message, cure, needs_attention: true, ..FollowerProblem::default() }
+}
+
+/// Another problem, such as a stopped server, may be the cause, and so remains the reason.
+pub(super) fn add(status: &mut OperationStatus, problems: Vec<FollowerProblem>) {
+    let Some(first) = problems.first() else { return };
+    if !status.needs_attention {
+        status.reason.clone_from(&first.message);
+        status.diagnostic = Some(Diagnostic::new(Code::ClientPathBroken, &first.message));
+        status.evidence = vec![format!("hint: {}", first.cure)];
+        status.next = format!("pgleap status {}   (after fixing the cause)", status.cluster);
+    }
+    status.needs_attention = true;
+    status.problems.extend(problems);
+}
+
+/// A stopped server without a standby comes before its effects on replication.
+pub(super) fn add_outage(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
+    let topology = operation
+        .plan
+        .traffic_topology()
+        .filter(|all| all.nodes.len() == 2 && operation.status == Status::Ready);
+    let Some(topology) = topology else { return };
+    let Node { name, host, major, config_file, bin_dir, data_dir, patroni, .. } =
+        &topology.leader(operation.traffic.writer).what;
+    if patroni.is_some() || !matches!(now.nodes.get(name), Some(Ok(observed)) if !observed.running) {
+        return;
+    }
+    let debian = config_file
+        .strip_prefix(&format!("/etc/postgresql/{major}/"))
+        .and_then(|rest| rest.strip_suffix("/postgresql.conf"));
+    let directory = config_file.strip_suffix("/postgresql.conf").unwrap_or(data_dir);
+    let start = debian.map_or_else(
+        || format!("{}/pg_ctl -D {} start", sh(bin_dir), sh(directory)),
+        |own| format!("pg_ctlcluster {major} {} start", sh(own)),
+    );
+    let message = format!("clients are DOWN: PostgreSQL {major} ({name}) is not running");
+    (status.needs_attention, status.problems) = (false, Vec::new());
+    add(status, vec![problem(message, format!("Start it on host {host}: {start}"))]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writers_need_the_primary() {
+        let standby = ServiceFacts { major: 15, ..ServiceFacts::default() };
+        assert_eq!([Some(15), None].map(|major| fault(&standby, false, major)), [None, None]);
+        assert!(fault(&standby, true, Some(15)).unwrap().contains("read-only"));
+        assert!(fault(&standby, false, Some(18)).unwrap().contains("subscriber"));
+    }
+}
