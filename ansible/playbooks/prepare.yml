@@ -1,5 +1,5 @@
 ---
-# Upgrades one Patroni cluster side by side until it is ready for switchover. It can be repeated at any time.
+# Upgrades one Patroni cluster until it is ready for switchover. It can be repeated at any time.
 - name: Discover the cluster, and configure the new one
   hosts: "{{ prepare_members | default('all') }}"
   become: true

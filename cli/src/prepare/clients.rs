@@ -1,19 +1,22 @@
 //! Discovers how clients reach the member: its PgBouncer processes, and HAProxy.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use pgleap_agent::config::AgentConfig;
 use pgleap_agent::error::{Result, WithContext};
 use pgleap_agent::host::program::Program;
+use pgleap_agent::inspect::service;
 use pgleap_agent::pooler::Installed;
+use pgleap_proto::agent::ServiceQuery;
+use pgleap_proto::node::Conninfo;
+use serde_json::{Value, json};
 use tokio_postgres::error::SqlState;
 
 use super::member::Member;
 use super::service::Process;
-use super::{DIRECTORY, read};
+use super::{DIRECTORY, Input, haproxy, refusal};
 
 pub(super) struct Pooler {
     pid: Pid,
@@ -24,6 +27,10 @@ pub(super) struct Pooler {
 }
 
 impl Pooler {
+    pub fn port(&self) -> u32 {
+        self.installed.settings.get("listen_port").and_then(|port| port.parse().ok()).unwrap_or(6432)
+    }
+
     /// Fails if the replication role may not run `auth_query`. `check` reports a login that fails.
     pub async fn check_auth_query(&self, member: &Member) -> Result<()> {
         let (Member { node, config, .. }, settings) = (member, &self.installed.settings);
@@ -70,6 +77,29 @@ impl Pooler {
         Ok(())
     }
 
+    /// PgBouncer 1.18 exits at the next login if `auth_file` gets a user that has a pool through `auth_query`.
+    pub async fn check_can_add(&self, member: &Member) -> Result<()> {
+        let user = &member.config.replicator;
+        let lists = async |command: &str, column| {
+            let psql = Program::new(format!("{}/psql", member.node.bin_dir))
+                .args(["-XAtw", "-U", "pgbouncer", "-c", command, "-p", &self.port().to_string(), "-h"])
+                .arg(self.installed.socket_dir());
+            psql.run()
+                .await
+                .map(|printed| printed.stdout.lines().any(|row| row.split('|').nth(column) == Some(user)))
+        };
+        if lists("SHOW POOLS", 1).await? && !lists("SHOW USERS", 0).await? {
+            let message = format!(
+                "PgBouncer would crash with role {user} in auth_file, because that role has logged in through it"
+            );
+            return Err(refusal(
+                message,
+                "Put the password of auth_user into auth_file, or restart PgBouncer.",
+            ));
+        }
+        Ok(())
+    }
+
     pub fn reload(&self) -> Result<()> {
         kill(self.pid, Signal::SIGHUP).with_context(|| "could not reload PgBouncer")
     }
@@ -110,45 +140,69 @@ pub(super) fn notes(member: &Member, poolers: &[Pooler]) -> Vec<String> {
         let (user, name) = (&member.service.user, &member.node.name);
         notes.push(format!("warning: no PgBouncer of user {user} leads to member {name}: its clients cannot reach a primary between a switchover and \"finish\""));
     }
-    for name in ["confd", "consul-template", "vip-manager"]
-        .into_iter()
-        .filter(|name| !Process::named(name).is_empty())
+    for name in ["consul-template", "vip-manager"].into_iter().filter(|name| !Process::named(name).is_empty())
     {
         notes.push(format!("warning: {name} may follow the DCS, where the cluster has no members for a part of \"finish\"; see docs/prepare.md"));
     }
-    for process in Process::named("haproxy") {
-        for path in
-            process.arguments.windows(2).filter(|pair| pair[0] == "-f").map(|pair| Path::new(&pair[1]))
-        {
-            let files = path
-                .read_dir()
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|entry| entry.path())
-                .chain([path.to_owned()]);
-            for text in files
-                .filter(|file| file.extension().is_some_and(|end| end == "cfg") && file.is_file())
-                .flat_map(read)
-            {
-                notes.extend(direct_services(&text, member.node.port).into_iter().map(|name| {
-                    format!("warning: HAProxy's service {name} bypasses PgBouncer: its clients cannot reach a primary between a switchover and \"finish\"")
-                }));
-            }
-        }
+    if Process::named("haproxy").is_empty() {
+        notes.push(
+            "note: if confd configures a load balancer on another host, stop it there until the end"
+                .to_owned(),
+        );
     }
+    notes.extend(haproxy::services().iter().filter(|one| one.targets.contains(&member.node.port)).map(|one| {
+        format!("warning: HAProxy's service {} bypasses PgBouncer: its clients cannot reach a primary between a switchover and \"finish\"", one.name)
+    }));
     notes
 }
 
-/// The sections of an HAProxy configuration with a server on this port.
-fn direct_services(text: &str, port: u32) -> BTreeSet<&str> {
-    let (mut section, mut found) = ("", BTreeSet::new());
-    for line in text.lines() {
-        match Vec::from_iter(line.split_whitespace())[..] {
-            ["listen" | "backend", name, ..] => section = name,
-            ["server", _, address, ..] if address.ends_with(&format!(":{port}")) => found.extend([section]),
-            _ => {}
+/// The `[[cluster.service]]` of HAProxy and the poolers. Those that admit no login now get a note instead. These logins
+/// must come after the change of `auth_file`; see [`Pooler::check_can_add`].
+pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
+    let (poolers, (cluster, old)) = (poolers(member)?, input.cluster(member)?);
+    // The pooler of a member that has left is meant to lead nowhere.
+    let has_own = !cluster.is_borrowed(&old) && cluster.new.later.is_empty();
+    let pooled = haproxy::services()
+        .into_iter()
+        .filter(|one| poolers.iter().any(|pooler| one.targets.contains(&pooler.port())));
+    let own = poolers
+        .iter()
+        .filter(|_| has_own)
+        .map(|pooler| haproxy::Service { port: pooler.port(), ..Default::default() });
+    let sql =
+        "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 3";
+    let databases = member.session.query(sql, &[]).await.with_context(|| "could not list the databases")?;
+    let (mut found, mut notes) = (String::new(), Vec::new());
+    'services: for haproxy::Service { address, port, writes, .. } in
+        pooled.chain(own).filter(|one| one.port > 0)
+    {
+        let (host, mut error) = (address.unwrap_or_else(|| member.node.address.clone()), String::new());
+        let login = Conninfo {
+            host: host.clone(),
+            port,
+            user: member.config.replicator.clone(),
+            sslmode: "prefer".to_owned(),
+            ..Conninfo::default()
+        };
+        for database in &databases {
+            let query = ServiceQuery {
+                node: Some(member.node.clone()),
+                login: Some(login.clone()),
+                database: database.get(0),
+            };
+            let reached = service::facts(&query, &member.login("replication", "password")).await;
+            if reached.major == member.node.major {
+                let keys = json!({"node": old.name, "address": host, "port": port, "database": query.database, "sslmode": login.sslmode, "writes": writes});
+                found += "\n[[cluster.service]]\n";
+                found += &toml::to_string(&keys).with_context(|| "could not describe a service")?;
+                continue 'services;
+            }
+            error = reached.error;
         }
+        notes.push(format!(
+            "note: \"status\" will not try port {port}, where role {} does not reach the cluster: {error}",
+            login.user
+        ));
     }
-    found
+    Ok(json!({"fleet": found, "summary": notes}))
 }

@@ -10,12 +10,13 @@ use pgleap_agent::config::TakeoverConfig;
 use pgleap_agent::error::{Result, WithContext};
 use pgleap_agent::host::durable;
 use pgleap_agent::host::program::Program;
+use pgleap_agent::patroni::disabled;
 use pgleap_agent::patroni::takeover_files::{member_file, replaced};
 use pgleap_agent::pg::sql::in_recovery;
 use pgleap_common::patroni::Config;
 use pgleap_common::quote::{ident, sh};
 use pgleap_core::check::archives_nothing;
-use pgleap_core::fleet::parse_new;
+use pgleap_core::fleet::OldNodeSpec;
 use pgleap_proto::node::Node;
 use serde_json::{Value, json};
 
@@ -26,6 +27,9 @@ use super::patroni_file::{Live, generate};
 use super::pgbackrest::{self, PgBackRest};
 use super::service::SYSTEMCTL;
 use super::{DIRECTORY, Input, UNIT, read, refusal, word};
+
+/// On a host without a new node: a link to the name that Patroni's file has once the member has left.
+const RETIRED: &str = "retired";
 
 fn own(name: &str) -> PathBuf {
     Path::new(DIRECTORY).join(name)
@@ -38,56 +42,29 @@ fn parent(path: &(impl AsRef<Path> + ?Sized)) -> &Path {
 pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> Result<Value> {
     let Member { service, node: old, .. } = member;
     check_unused()?;
-    let cluster =
-        parse_new(&input.fleet, "the fleet file").with_context(|| "invalid input")?.clusters.remove(0);
-    let spec = cluster.new.nodes.iter().find(|node| node.address == old.address);
-    let spec = spec
-        .ok_or_else(|| refusal("the fleet file has no new node on this host", "Run the playbook again."))?;
-    let (new, scope) = (cluster.served_node(spec), cluster.new.patroni.clone().unwrap_or_default().scope);
-
-    let mut replace = input.replace.clone();
+    let (cluster, OldNodeSpec { host, .. }) = input.cluster(member)?;
+    let spec = cluster.new.nodes.iter().chain(&cluster.new.later).find(|node| node.host == host);
+    // A host without a new node needs only the old one's directories and programs.
+    let new = spec.map_or_else(|| old.clone(), |spec| cluster.served_node(spec));
+    let scope = cluster.new.patroni.clone().unwrap_or_default().scope;
+    let (yaml, takeover, backup) = match spec {
+        Some(_) => new_patroni(member, input, &new, &scope).await?,
+        None => Default::default(),
+    };
     let config_dirs = [old, &new].map(|node| parent(&node.config_file).to_string_lossy());
-    let paths = [
-        (&*old.data_dir, &*new.data_dir),
-        (&config_dirs[0], &config_dirs[1]),
-        (member.config.bin_dir.trim_end_matches('/'), &new.bin_dir),
-    ];
-    replace.extend(
-        paths
-            .into_iter()
-            .filter(|(from, _)| !from.is_empty())
-            .map(|(from, to)| (from.to_owned(), to.to_owned())),
-    );
-    let mut file = generate(
-        &Live { file: &member.file, dynamic: &member.dynamic, settings: &member.settings },
-        &new,
-        &replace,
-    );
-    let backup = archive(member, input, &new, &scope.replacen(&member.config.scope, "postgresql", 1))?
-        .unwrap_or_default();
-    if !backup.command.is_empty() {
-        // The stanza can only be created once the new primary runs, which retains its WAL until then.
-        let push = replaced(&member.settings["archive_command"], &replace);
-        file["postgresql"]["parameters"]["archive_command"] =
-            json!(format!("({push}) || ({} stanza-create && {push})", backup.command));
-    }
-    let yaml = member.to_yaml(&file).await?;
-    member_file(
-        &read(&service.file)?,
-        &service.file,
-        &Config::parse(&yaml, "the generated file").with_context(|| "could not configure Patroni")?,
-        &replace,
-    )?;
-    let takeover =
-        TakeoverConfig { patronictl: service.patronictl(), replace, option: backup.options.clone() };
 
     let poolers = clients::poolers(member)?;
-    let mut pairs = vec![
-        (&*old.data_dir, &*new.data_dir),
-        (&old.data_dir, &spec.seed_dir),
-        (&config_dirs[0], &config_dirs[1]),
-    ];
-    pairs.extend(spec.tablespaces.iter().map(|map| (map.from.as_str(), map.to.as_str())));
+    for pooler in poolers.iter().filter(|pooler| !pooler.local_auth_users.is_empty()) {
+        pooler.check_can_add(member).await?;
+    }
+    let mut pairs = vec![(&*old.data_dir, &*new.data_dir), (&config_dirs[0], &config_dirs[1])];
+    pairs.extend(spec.map(|spec| (&*old.data_dir, &*spec.seed_dir)));
+    pairs.extend(member.cluster.tablespaces.iter().map(|from| {
+        (
+            from.as_str(),
+            new.tablespaces.iter().find(|map| map.from == *from).map_or(from, |map| &map.to).as_str(),
+        )
+    }));
     let (roots, writable) = directories(member, &pairs, &poolers, &backup)?;
     let address = (old.address.as_str(), 0)
         .to_socket_addrs()
@@ -111,22 +88,29 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
         "-d",
         "template1",
     ];
+    // Patroni clones a node that replaces a member.
+    let left = disabled(service.file.as_ref());
+    let condition = if spec.is_some_and(|spec| spec.replace.is_some()) {
+        left.display().to_string()
+    } else {
+        format!("{}/PG_VERSION", new.data_dir)
+    };
     let result = json!({
-        "unit": service.new_unit(&new.data_dir, &backup.environment)?,
-        "host": spec.host,
+        "unit": service.new_unit(&condition, &backup.environment)?,
+        "host": host,
         "address": address.ip(),
         "roots": roots,
         "writable": writable,
         "programs": [&old.bin_dir, &new.bin_dir],
         "units": [&service.unit, UNIT],
-        "settings": agent_settings(member, &scope, &takeover)?,
+        "settings": agent_settings(member, &scope, takeover.as_ref())?,
         "psql": psql,
         "summary": Vec::from_iter(backup.options.iter().map(|one| format!("note: finish will set {}={} in {}", one.name, one.value, one.file.display()))),
         "is_primary": !in_recovery(&member.session).await?,
     });
     if dry_run {
         backup.check_version(&new).await?;
-        let list = Program::new(&takeover.patronictl)
+        let list = Program::new(service.patronictl())
             .args(["-c", &service.file, "list"])
             .env("LC_ALL", "C.UTF-8")
             .env("HOME", "/");
@@ -167,10 +151,20 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
         files.insert(
             "backup",
             format!(
-                "#!/bin/sh\n[ -e {}/standby.signal ] || {{ {run} stanza-create && {run} backup; }}\n",
+                "#!/bin/sh\n[ ! -e {0}/PG_VERSION ] || [ -e {0}/standby.signal ] || {{ {run} stanza-create && {run} backup; }}\n",
                 sh(&new.data_dir)
             ),
         );
+    }
+    // An earlier run may have given this host another part.
+    let context = || format!("could not change directory \"{DIRECTORY}\"");
+    ["patroni.yml", "backup", RETIRED]
+        .iter()
+        .try_for_each(|name| durable::remove(&own(name)))
+        .with_context(context)?;
+    if spec.is_none() {
+        files.retain(|name, _| !name.starts_with("patroni."));
+        std::os::unix::fs::symlink(left, own(RETIRED)).with_context(context)?;
     }
     for (name, text) in files {
         let mode = PermissionsExt::from_mode(if text.starts_with("#!") { 0o700 } else { 0o600 });
@@ -188,6 +182,57 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
         pooler.reload()?;
     }
     Ok(result)
+}
+
+/// The file of the new Patroni, what `finish` changes in that of the old one, and the archive.
+async fn new_patroni(
+    member: &Member,
+    input: &Input,
+    new: &Node,
+    scope: &str,
+) -> Result<(String, Option<TakeoverConfig>, PgBackRest)> {
+    let Member { service, node: old, .. } = member;
+    let mut replace = input.replace.clone();
+    let config_dirs = [old, new].map(|node| parent(&node.config_file).to_string_lossy());
+    let paths = [
+        (&*old.data_dir, &*new.data_dir),
+        (&config_dirs[0], &config_dirs[1]),
+        (member.config.bin_dir.trim_end_matches('/'), &new.bin_dir),
+    ];
+    replace.extend(
+        paths
+            .into_iter()
+            .filter(|(from, _)| !from.is_empty())
+            .map(|(from, to)| (from.to_owned(), to.to_owned())),
+    );
+    let mut file = generate(
+        &Live { file: &member.file, dynamic: &member.dynamic, settings: &member.settings },
+        new,
+        &replace,
+    );
+    let backup = archive(member, input, new, &scope.replacen(&member.config.scope, "postgresql", 1))?
+        .unwrap_or_default();
+    if !backup.command.is_empty() {
+        // The stanza can only be created once the new primary runs, which retains its WAL until then.
+        let push = replaced(&member.settings["archive_command"], &replace);
+        file["postgresql"]["parameters"]["archive_command"] =
+            json!(format!("({push}) || ({} stanza-create && {push})", backup.command));
+    }
+    let yaml = member.to_yaml(&file).await?;
+    member_file(
+        &read(&service.file)?,
+        &service.file,
+        &Config::parse(&yaml, "the generated file").with_context(|| "could not configure Patroni")?,
+        &replace,
+    )?;
+    let takeover =
+        TakeoverConfig { patronictl: service.patronictl(), replace, option: backup.options.clone() };
+    Ok((yaml, Some(takeover), backup))
+}
+
+/// Whether `finish` has stopped this member without a successor, and so has cleaned up.
+pub(super) fn is_retired() -> bool {
+    own(RETIRED).exists()
 }
 
 /// Undoes what `configure` has changed outside its directory.
@@ -264,9 +309,15 @@ fn directories(
     for (old, new) in pairs.iter().filter(|(old, _)| !old.is_empty()) {
         // One mount in the agent's sandbox, so that hard links work.
         roots.extend(
-            Path::new(new).ancestors().find(|path| Path::new(old).starts_with(path)).map(PathBuf::from),
+            Path::new(new)
+                .ancestors()
+                .skip(1)
+                .find(|path| Path::new(old).starts_with(path))
+                .map(PathBuf::from),
         );
-        changed.extend(Path::new(new).ancestors().skip(1).find(|path| path.exists()).map(PathBuf::from));
+        changed.extend(
+            Path::new(new).ancestors().skip(1).find(|path| old != new && path.exists()).map(PathBuf::from),
+        );
     }
     if roots.contains(Path::new("/")) {
         return Err(refusal(
@@ -316,7 +367,7 @@ fn directories(
 }
 
 /// The entries of `agent.toml` for both Patronis.
-fn agent_settings(member: &Member, scope: &str, takeover: &TakeoverConfig) -> Result<String> {
+fn agent_settings(member: &Member, scope: &str, takeover: Option<&TakeoverConfig>) -> Result<String> {
     let Member { service, access, .. } = member;
     let entry = |scope: &str, file: &Path, unit: &str, takeover: Option<&TakeoverConfig>| {
         let (cert, key) = access.identity.clone().unzip();
@@ -331,7 +382,7 @@ fn agent_settings(member: &Member, scope: &str, takeover: &TakeoverConfig) -> Re
     };
     let entries = [
         entry(&member.config.scope, service.file.as_ref(), &service.unit, None),
-        entry(scope, &own("patroni.yml"), UNIT, Some(takeover)),
+        entry(scope, &own("patroni.yml"), UNIT, takeover),
     ];
     toml::to_string(&json!({ "patroni": entries })).with_context(|| "could not configure the agent")
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::member::Member;
-use super::{DIRECTORY, Input, clients, patroni_file, refusal};
+use super::{DIRECTORY, Input, Way, clients, patroni_file, refusal};
 
 /// How many ports after those of the old member are candidates.
 const PORT_RANGE: usize = 100;
@@ -32,7 +32,9 @@ pub(super) struct Description {
     user: String,
     /// Only its own directories are known.
     cluster: ImportedCluster,
+    /// Empty if the host gets no new node.
     bin_dir: String,
+    is_chosen: bool,
     used_ports: Vec<u16>,
     /// The usual directories of the new version are in use, for example by the cluster that its package has created.
     is_occupied: bool,
@@ -72,7 +74,8 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
     let bin_dir = given
         .or_else(|| new.versioned(&node.bin_dir, node.major))
         .filter(|path| Path::new(path).join("pg_upgrade").exists());
-    let bin_dir = bin_dir.ok_or_else(|| {
+    let is_retired = input.way == Way::NewHosts && !input.is_chosen;
+    let bin_dir = is_retired.then(String::new).or(bin_dir).ok_or_else(|| {
         refusal(
             format!("could not find the binaries of PostgreSQL {}", input.to),
             "Install them with your extensions, or set prepare_bin_dir to their directory.",
@@ -93,9 +96,7 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         .with_context(|| "could not read the privileges of the replication role")?;
     let pooler = |pooler: &clients::Pooler| {
         let installed = &pooler.installed;
-        let port =
-            installed.settings.get("listen_port").and_then(|port| port.parse::<u16>().ok()).unwrap_or(6432);
-        let mut keys = json!({"config": installed.files[0], "socket_dir": installed.socket_dir(), "port": port, "user": "pgbouncer"});
+        let mut keys = json!({"config": installed.files[0], "socket_dir": installed.socket_dir(), "port": pooler.port(), "user": "pgbouncer"});
         if !pooler.local_auth_users.is_empty() {
             keys["remote_auth_user"] = json!(config.replicator);
         }
@@ -129,6 +130,7 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         user: member.service.user.clone(),
         cluster: member.cluster.clone(),
         bin_dir,
+        is_chosen: input.is_chosen,
         used_ports: ports
             .flat_map(|first| (first..u16::MAX).take(PORT_RANGE))
             .filter(is_used)
@@ -154,7 +156,10 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
 fn combined(all: &[Description]) -> Result<(ImportedCluster, &Description)> {
     let hint =
         "The inventory, or the group in prepare_members, must list exactly the members of one cluster.";
-    let first = all.first().ok_or_else(|| refusal("there are no members", hint))?;
+    let first = all
+        .iter()
+        .find(|one| !one.bin_dir.is_empty())
+        .ok_or_else(|| refusal("there are no members", hint))?;
     let mut cluster = first.cluster.clone();
     for member in &mut cluster.members {
         let own = all.iter().find_map(|one| {
@@ -175,8 +180,10 @@ fn combined(all: &[Description]) -> Result<(ImportedCluster, &Description)> {
             hint,
         ));
     }
-    let binaries = |one: &Description| (one.bin_dir.clone(), one.cluster.bin_dir.clone());
-    if let Some(other) = all.iter().find(|one| binaries(one) != binaries(first)) {
+    let differs = |one: &&Description| {
+        one.cluster.bin_dir != first.cluster.bin_dir || !["", &first.bin_dir].contains(&one.bin_dir.as_str())
+    };
+    if let Some(other) = all.iter().find(differs) {
         return Err(refusal(
             format!("members {} and {} have their binaries in different directories", first.name, other.name),
             "Use the same on all hosts.",
@@ -188,13 +195,24 @@ fn combined(all: &[Description]) -> Result<(ImportedCluster, &Description)> {
 pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
     let (all, context) = (&input.members, || "could not describe the cluster");
     let (imported, first) = combined(all)?;
+    let borrowed = Vec::from_iter(all.iter().filter(|one| one.is_chosen).map(|one| one.name.clone()));
+    if let Some(leader) =
+        imported.members.iter().find(|member| member.role == "leader" && borrowed.contains(&member.name))
+    {
+        return Err(refusal(
+            format!("member {} is the leader, and cannot leave the old cluster", leader.name),
+            "Name only replicas, or run \"patronictl switchover\" first.",
+        ));
+    }
     let new = SameHosts {
         major: input.to,
+        borrow: input.way != Way::SideBySide,
+        retires_others: input.way == Way::NewHosts,
+        borrowed,
         // Its pooler then keeps the socket, and HAProxy its leader.
-        beside_primary: true,
+        beside_primary: input.way == Way::SideBySide,
         used_ports: all.iter().flat_map(|one| one.used_ports.clone()).collect(),
         suffix: if all.iter().any(|one| one.is_occupied) { "_new" } else { "" }.to_owned(),
-        ..SameHosts::default()
     };
     let mut file: Value =
         toml::from_str(&toml_with(&imported, "Patroni", Some(&new))).with_context(context)?;
@@ -233,12 +251,20 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
     }
     let text = toml::to_string(&file).with_context(context)?;
     let cluster = parse_new(&text, "the generated fleet file").with_context(context)?.clusters.remove(0);
-    let nodes = cluster.new.nodes.iter().map(|node| {
+    let nodes = cluster.new.nodes.iter().chain(&cluster.new.later).map(|node| {
+        let how = match (&node.borrow, &node.replace) {
+            (Some(_), _) => "; the member leaves the old cluster at the start",
+            (_, Some(_)) => "; the member's data is deleted by \"convert\" or \"finish\"",
+            _ => "",
+        };
         format!(
-            "{}: PostgreSQL {} on port {} in {}, Patroni at {}",
+            "{}: PostgreSQL {} on port {} in {}, Patroni at {}{how}",
             node.host, input.to, node.port, node.data_dir, node.rest
         )
     });
+    if cluster.borrows() && cluster.new.nodes.len() + 1 == cluster.old.nodes.len() {
+        notes.insert("warning: no replica stays in the old cluster, so a load balancer finds none for readers until \"finish\"");
+    }
     let summary = Vec::from_iter(nodes.chain(notes.into_iter().map(str::to_owned)));
     Ok(json!({"cluster": cluster.name, "fleet": text, "summary": summary}))
 }
@@ -290,6 +316,22 @@ mod tests {
             summary[0],
             "db.2: PostgreSQL 18 on port 5435 in /disk2/18/main, Patroni at http://10.0.0.2:8009"
         );
+    }
+
+    #[test]
+    fn only_replicas_are_borrowed_and_new_hosts_replace_no_member() {
+        let fleet = |way, chosen| {
+            let members = [1, 2].map(|own| Description { is_chosen: own == chosen, ..described(own) }).into();
+            plan(&Input { to: 18, way, members, ..Input::default() }, Timestamp::UNIX_EPOCH)
+                .map(|planned| planned["fleet"].to_string())
+        };
+        for (way, chosen, replaces) in
+            [(Way::Borrow, 0, true), (Way::Borrow, 1, true), (Way::NewHosts, 1, false)]
+        {
+            let text = fleet(way, chosen).unwrap();
+            assert!(text.contains("/disk1/15/main-seed") && text.contains("replace =") == replaces, "{text}");
+        }
+        assert!(fleet(Way::NewHosts, 2).unwrap_err().message.contains("is the leader"));
     }
 
     #[test]

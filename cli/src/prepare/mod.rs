@@ -4,6 +4,7 @@
 mod clients;
 mod configure;
 mod fleet_file;
+mod haproxy;
 mod member;
 mod patroni_file;
 mod pgbackrest;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use pgleap_agent::error::{Result, StepError, WithContext};
+use pgleap_core::fleet::{ClusterSpec, OldNodeSpec, parse_new};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -37,8 +39,22 @@ pub enum Prepare {
         #[arg(long)]
         dry_run: bool,
     },
+    /// On a member, once all are configured: find the addresses that "status" can try
+    Services,
     /// On a member: revoke the privileges and remove the password that "configure" has added
     Remove,
+}
+
+/// Where the new cluster runs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Way {
+    #[default]
+    SideBySide,
+    /// On borrowed members, and later on all.
+    Borrow,
+    /// Only on the borrowed members, which the operator has added for that.
+    NewHosts,
 }
 
 /// The variables of the playbook, and the results of earlier steps.
@@ -48,9 +64,25 @@ struct Input {
     to: u32,
     bin_dir: String,
     unit: String,
+    way: Way,
+    /// The operator has named this member to be borrowed.
+    is_chosen: bool,
     replace: BTreeMap<String, String>,
     members: Vec<fleet_file::Description>,
     fleet: String,
+}
+
+impl Input {
+    /// The planned cluster, and this member in it.
+    fn cluster(&self, member: &Member) -> Result<(ClusterSpec, OldNodeSpec)> {
+        let cluster =
+            parse_new(&self.fleet, "the fleet file").with_context(|| "invalid input")?.clusters.remove(0);
+        let own = cluster.old.nodes.iter().find(|node| node.address == member.node.address).cloned();
+        Ok((
+            cluster,
+            own.ok_or_else(|| refusal("the fleet file has no node on this host", "Run the playbook again."))?,
+        ))
+    }
 }
 
 impl Prepare {
@@ -70,6 +102,8 @@ impl Prepare {
                 Prepare::Configure { dry_run } => {
                     configure::configure(&member().await?, &input, dry_run).await
                 }
+                Prepare::Services => clients::services(&member().await?, &input).await,
+                Prepare::Remove if configure::is_retired() => Ok(json!({})),
                 Prepare::Remove => configure::remove(&member().await?).await.map(|()| json!({})),
             }
         };

@@ -13,6 +13,10 @@ pub struct SameHosts {
     pub major: u32,
     /// Borrow a member, instead of running side by side.
     pub borrow: bool,
+    /// With `borrow`: the names of the members to borrow. Empty: the most suitable standby.
+    pub borrowed: Vec<String>,
+    /// The other members are not replaced.
+    pub retires_others: bool,
     /// The new primary runs beside the old one, instead of a standby.
     pub beside_primary: bool,
     /// Ports that the new nodes must not use.
@@ -66,6 +70,7 @@ impl SameHosts {
         // The new primary comes first. An asynchronous standby without tags suits best.
         nodes.sort_by_key(|(member, ..)| {
             (
+                !self.borrowed.contains(&member.name),
                 matches!(member.role.as_str(), "leader" | "primary") != self.beside_primary,
                 !member.tags.is_empty(),
                 member.role != "replica",
@@ -78,6 +83,10 @@ impl SameHosts {
             [Some(member.port), rest_port(member)].into_iter().flatten().map(move |port| (host, port))
         }));
         for (index, (member, name, host)) in nodes.iter().enumerate() {
+            let is_replaced = self.borrow && index >= self.borrowed.len().max(1);
+            if is_replaced && self.retires_others {
+                break;
+            }
             let mut free_after = |old: u16| {
                 let port = (old..u16::MAX)
                     .skip(1)
@@ -92,12 +101,12 @@ impl SameHosts {
             );
             writeln!(out, "\n[[cluster.new.node]]\nname = {}\nhost = {}", quoted(&own), quoted(host))?;
             if self.borrow {
-                writeln!(out, "{} = {}", if index == 0 { "borrow" } else { "replace" }, quoted(name))?;
+                writeln!(out, "{} = {}", if is_replaced { "replace" } else { "borrow" }, quoted(name))?;
             }
             key(out, "address", &member.address, "10.0.0.1", "")?;
             writeln!(out, "port = {}", free_after(if member.port == 0 { 5432 } else { member.port }))?;
             key(out, "socket_dir", &member.socket_dir, "/var/run/postgresql", "")?;
-            if index == 0 || !self.borrow {
+            if !is_replaced {
                 let seed = if member.data_dir.is_empty() {
                     String::new()
                 } else {
@@ -124,7 +133,8 @@ impl SameHosts {
                 key(out, "rest", &rest.unwrap_or_default(), "http://10.0.0.1:8009", "")?;
             }
             let maps = Vec::from_iter(imported.tablespaces.iter().map(|from| {
-                format!("{{ from = {}, to = {} }}", quoted(from), quoted(&self.directory(from, old)))
+                let to = if self.borrow { from.clone() } else { self.directory(from, old) };
+                format!("{{ from = {}, to = {} }}", quoted(from), quoted(&to))
             }));
             if !maps.is_empty() {
                 writeln!(out, "tablespaces = [{}]", maps.join(", "))?;

@@ -39,9 +39,9 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Returns once clients reach the database `shop`. Its leader is `db1`.
-    pub async fn boot(stack: Stack) -> Result<Reference> {
-        let hosts = Hosts::boot(&MEMBERS).await?;
+    /// Returns once clients reach the database `shop`. Its leader is `db1`, and it has `more` replicas than usual.
+    pub async fn boot(stack: Stack, more: &[&str]) -> Result<Reference> {
+        let hosts = Hosts::boot(&[&MEMBERS, more].concat()).await?;
         let each = |format: &dyn Fn(&Machine) -> String| Vec::from_iter(hosts.machines.iter().map(format));
         let (zookeeper, dcs, patroni) = if stack == Stack::Current {
             start_etcd(&hosts, MEMBERS).await?;
@@ -98,7 +98,7 @@ impl Reference {
         for host in &self.hosts.machines {
             host.ssh("systemctl enable -q --now patroni")?;
         }
-        self.reaches(15).await?;
+        self.reaches(15, true).await?;
         ledger::create(&connect(&self.config(false)).await?, None).await
     }
 
@@ -180,13 +180,13 @@ impl Reference {
     }
 
     /// Waits until new writers reach a primary of this version, and new readers its standbys.
-    pub async fn reaches(&self, major: i32) -> Result<()> {
+    pub async fn reaches(&self, major: i32, has_standby: bool) -> Result<()> {
         eventually("clients to reach the right nodes", STAGE_TIMEOUT / 2, async || {
             for reads in [false, true].repeat(3) {
                 let sql = "SELECT current_setting('server_version_num')::int / 10000, pg_is_in_recovery()";
                 let rows = connect(&self.config(reads)).await?.query_typed(sql, &[]).await?;
                 let found: (i32, bool) = (rows[0].get(0), rows[0].get(1));
-                ensure!(found == (major, reads), "reads: {reads}, found {found:?}");
+                ensure!(found == (major, reads && has_standby), "reads: {reads}, found {found:?}");
             }
             Ok(Some(()))
         })

@@ -141,7 +141,10 @@ service() {
     service replica 5434
 } >/etc/haproxy/haproxy.cfg
 
+# In place of the program that rewrites that file from the DCS.
+printf '[Service]\nExecStart=/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n' >/etc/systemd/system/confd.service
+
 chmod 640 /etc/patroni/patroni.yml
 chown -R postgres: /etc/patroni /etc/pgbouncer "$REPOSITORY"
 systemctl daemon-reload
-systemctl enable -q --now haproxy pgbouncer
+systemctl enable -q --now confd haproxy pgbouncer

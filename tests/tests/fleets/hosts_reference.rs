@@ -1,52 +1,67 @@
 //! The README's commands for a Patroni cluster, on the reference fleet, under load through HAProxy. Afterwards only the
 //! version has changed.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use pgleap_tests::harness::{eventually, skip};
+use pgleap_tests::harness::{connect, eventually, skip};
 use pgleap_tests::hosts::reference::{MEMBERS, Reference, Stack};
 use pgleap_tests::hosts::{STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger};
 
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const OLD: &str = "patronictl";
 const NEW: &str = "patronictl -c /etc/pgleap/new/patroni.yml";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn current_patroni_with_etcd() -> Result<()> {
-    upgrade(Stack::Current).await
+    upgrade(Stack::Current, Way::SideBySide).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn debians_patroni_with_zookeeper() -> Result<()> {
-    upgrade(Stack::Debian).await
+    upgrade(Stack::Debian, Way::SideBySide).await
 }
 
-async fn upgrade(stack: Stack) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_borrowed_member() -> Result<()> {
+    upgrade(Stack::Current, Way::Borrow).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_new_hosts() -> Result<()> {
+    upgrade(Stack::Current, Way::NewHosts).await
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Way {
+    SideBySide,
+    Borrow,
+    NewHosts,
+}
+
+async fn upgrade(stack: Stack, way: Way) -> Result<()> {
     if let Some(why) = impossible()? {
         skip(&format!("cannot create containers: {why}"));
         return Ok(());
     }
-    let fleet = &Reference::boot(stack).await?;
-    fleet.explain(Journey { fleet, load: fleet.load(10.0).await? }.run().await)
+    let (more, members): (&[_], &[_]) =
+        if way == Way::NewHosts { (&["db4"], &["db3", "db4"]) } else { (&[], &MEMBERS) };
+    let fleet = &Reference::boot(stack, more).await?;
+    fleet.explain(Journey { fleet, way, members, load: fleet.load(10.0).await? }.run().await)
 }
 
 struct Journey<'a> {
     fleet: &'a Reference,
+    way: Way,
+    /// The hosts of the new cluster.
+    members: &'a [&'a str],
     load: Ledger,
 }
 
 impl Journey<'_> {
-    async fn run(self) -> Result<()> {
-        let section = include_str!("../../../README.md")
-            .split_once("**Upgrade a Patroni cluster**")
-            .context("the section")?
-            .1;
-        let commands = Vec::from_iter(section.split("```").nth(1).context("the commands")?.trim().lines());
-        let [prepare, switchover, finish] = commands[..] else { anyhow::bail!("{commands:?}") };
-        let cleanup = section.split('`').find(|code| code.ends_with(".cleanup")).context("the cleanup")?;
-        let (fleet, before) = (self.fleet, self.configuration()?);
-
+    async fn side_by_side(&self, [prepare, switchover, finish, cleanup]: [&str; 4]) -> Result<()> {
+        let fleet = self.fleet;
         let printed = self.command(prepare, 15).await?;
         let control = fleet
             .run(&format!(
@@ -70,18 +85,103 @@ impl Journey<'_> {
         } else {
             self.without_failures(finish, 18).await?;
         }
+        Ok(())
+    }
+
+    async fn borrow(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        let standby = self.fleet.hosts.machine("db2");
+        standby.ssh("PGPASSWORD=replication:secret psql -p 6432 -U replicator -c SELECT postgres")?;
+        let refused = self.fleet.run(prepare).await;
+        ensure!(
+            refused.as_ref().is_err_and(|error| error.to_string().contains("would crash")),
+            "{refused:?}"
+        );
+        standby.ssh("systemctl restart pgbouncer")?;
+        self.command(&format!("{prepare} -e prepare_borrow=true -e prepare_accept_warnings=true"), 15)
+            .await?;
+        let switchover = format!("{switchover} --accept no-synchronous-standby");
+        self.without_failures(&switchover, 18).await?;
+        self.without_failures("pgleap reverse shop", 15).await?;
+        self.without_failures(&switchover, 18).await?;
+        for (line, reason) in [
+            ("pgleap convert shop --yes", "no replica"),
+            ("pgleap finish shop --yes --accept dependents,loss:redundancy", "Add --take-port"),
+        ] {
+            let refused = self.fleet.run(line).await;
+            ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{refused:?}");
+        }
+        self.finish(&format!("{finish} --accept loss:redundancy")).await
+    }
+
+    async fn new_hosts(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        for host in ["db1", "db2"] {
+            self.fleet.hosts.machine(host).ssh("rm /usr/lib/postgresql/18")?;
+        }
+        self.command(&format!("{prepare} -e prepare_new_hosts=db3,db4 -e prepare_accept_warnings=true"), 15)
+            .await?;
+        self.without_failures(switchover, 18).await?;
+        self.fail_over(NEW, 18).await?;
+        self.ready(1, "reverse").await?;
+        self.finish(finish).await?;
+        let left = "pgrep -c 'postgres|patroni'; cat /etc/pgbouncer/* | grep -c 'replicator\\|pgleap'; cat /var/lib/postgresql/15/main/PG_VERSION";
+        let left = self.fleet.hosts.machine("db1").ssh(left)?;
+        ensure!(left == "0\n0\n15", "{left}");
+        Ok(())
+    }
+
+    /// Prints for how long new connections have failed.
+    async fn finish(&self, line: &str) -> Result<()> {
+        let probe = async |reads| -> Result<String> {
+            loop {
+                let since = Instant::now();
+                let query = async || {
+                    Ok(Some(connect(&self.fleet.config(reads)).await?.batch_execute("SELECT").await?))
+                };
+                eventually("a new connection", STAGE_TIMEOUT, query).await?;
+                if since.elapsed() > PROBE_INTERVAL * 2 {
+                    println!("reads: {reads}, a new connection took {:.1?}", since.elapsed());
+                }
+                tokio::time::sleep(PROBE_INTERVAL).await;
+            }
+        };
+        let printed = tokio::select! {
+            printed = self.command(line, 18) => printed,
+            failed = probe(true) => failed,
+            failed = probe(false) => failed,
+        };
+        println!("{}", printed?);
+        Ok(())
+    }
+
+    async fn run(self) -> Result<()> {
+        let section = include_str!("../../../README.md")
+            .split_once("**Upgrade a Patroni cluster**")
+            .context("the section")?
+            .1;
+        let section = section.replace("db3", if self.way == Way::NewHosts { "db3,db4" } else { "db3" });
+        let cleanup = section.split('`').find(|code| code.ends_with(".cleanup")).context("the cleanup")?;
+        let lines = section.split("```").nth(1).context("the commands")?.trim().lines().chain([cleanup]);
+        let commands =
+            Vec::from_iter(lines.filter_map(|line| line.split('#').next())).as_slice().try_into()?;
+        let (fleet, before) = (self.fleet, self.configuration()?);
+        match self.way {
+            Way::SideBySide => self.side_by_side(commands).await?,
+            Way::Borrow => self.borrow(commands).await?,
+            Way::NewHosts => self.new_hosts(commands).await?,
+        }
+        fleet.hosts.machine("db1").ssh("systemctl start confd; ! systemctl is-active confd")?;
         self.command(cleanup, 18).await?;
 
         let after = self.configuration()?.replace("/18/", "/15/");
         ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-        let standby = self.member(OLD, "Replica")?;
-        self.command(&format!("ssh db1 {OLD} reinit --force --wait shop {standby}"), 18).await?;
+        let standby = self.member(OLD, "Replica").or_else(|_| self.member(OLD, "Sync Standby"))?;
+        self.command(&format!("ssh db3 {OLD} reinit --force --wait shop {standby}"), 18).await?;
         self.fail_over(OLD, 18).await?;
         let leader = self.member(OLD, "Leader")?;
         let record = self.load.stop().await?;
         let summary = "SELECT count(*), sum(counter) FROM load.ledger";
         let rows = fleet.sql(&leader, "shop", summary)?;
-        for host in MEMBERS {
+        for host in self.members {
             eventually(&format!("all rows on {host}"), STAGE_TIMEOUT, async || {
                 Ok((fleet.sql(host, "shop", summary)? == rows).then_some(()))
             })
@@ -105,12 +205,20 @@ impl Journey<'_> {
 
     async fn broken_logins_are_reported(&self) -> Result<()> {
         let host = self.fleet.hosts.machine(&self.member(OLD, "Leader")?);
-        for (edit, expected) in [
-            ("s/secret_of/missing/", "cannot log in"),
-            ("s/missing/secret_of/; 1a late = port=5432", "no writes for late"),
-            ("/^late/d", ""),
+        let pooler =
+            |edit| format!("sed -i '{edit}' /etc/pgbouncer/pgbouncer.ini; systemctl reload pgbouncer");
+        let balancer = |path| {
+            format!(
+                "sed -i '0,/OPTIONS .*/s//OPTIONS \\/{path}/' /etc/haproxy/haproxy.cfg; systemctl reload haproxy"
+            )
+        };
+        for (change, expected) in [
+            (pooler("s/secret_of/missing/"), "cannot log in"),
+            (pooler("s/missing/secret_of/; 1a late = port=5432"), "no writes for late"),
+            (balancer("replica"), "port 5433 reaches a read-only server"),
+            (balancer("primary") + "; " + &pooler("/^late/d"), ""),
         ] {
-            host.ssh(&format!("sed -i '{edit}' /etc/pgbouncer/pgbouncer.ini; systemctl reload pgbouncer"))?;
+            host.ssh(&change)?;
             eventually("the status of the logins", STAGE_TIMEOUT / 5, async || {
                 let status = self.fleet.run("pgleap status shop").await?;
                 ensure!(
@@ -129,16 +237,17 @@ impl Journey<'_> {
         let files = "cat /etc/patroni/patroni.yml /etc/systemd/system/patroni.service; sha256sum /etc/haproxy/*.cfg /etc/pgbouncer/*; \
             data=$(sed -n 's/ *data_dir: //p' /etc/patroni/patroni.yml); etc=/etc${data#/var/lib}; grep . $etc/pg_hba.conf; \
             grep -o '[a-z-]*[.]service' /proc/$(head -n 1 $data/postmaster.pid)/cgroup | head -n 1; \
-            grep -ls 'pgleap fence' $etc/* $data/*; ls -d /etc/pgleap /var/lib/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; true";
-        let mut all = MEMBERS
+            grep -ls 'pgleap fence' $etc/* $data/*; ls -d /etc/pgleap /var/lib/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; systemctl is-active confd";
+        let mut all = self
+            .members
             .iter()
             .map(|host| self.fleet.hosts.machine(host).ssh(files))
             .collect::<Result<Vec<_>>>()?;
         all.push(
-            self.fleet.hosts.machine("db1").ssh("patronictl show-config | grep -v sync_replication_slots")?,
+            self.fleet.hosts.machine("db3").ssh("patronictl show-config | grep -v sync_replication_slots")?,
         );
         let sql = "SELECT current_setting('work_mem'), current_setting('cluster_name'), count(*) FROM pg_auth_members WHERE member = 'replicator'::regrole";
-        all.push(self.fleet.sql("db1", "postgres", sql)?);
+        all.push(self.fleet.sql("db3", "postgres", sql)?);
         Ok(all.join("\n"))
     }
 
@@ -146,7 +255,7 @@ impl Journey<'_> {
     async fn command(&self, line: &str, major: i32) -> Result<String> {
         let (started, failed) = (Instant::now(), self.load.failed());
         let printed = self.fleet.run(line).await?;
-        self.fleet.reaches(major).await?;
+        self.fleet.reaches(major, self.way != Way::Borrow || !line.starts_with("pgleap switchover")).await?;
         let before = self.load.acknowledged();
         eventually("commits", STAGE_TIMEOUT, async || {
             Ok((self.load.acknowledged() > before + 20).then_some(()))
@@ -165,7 +274,7 @@ impl Journey<'_> {
 
     fn member(&self, patronictl: &str, role: &str) -> Result<String> {
         let all: Vec<serde_json::Value> = serde_json::from_str(
-            &self.fleet.hosts.machine("db1").ssh(&format!("{patronictl} list -f json"))?,
+            &self.fleet.hosts.machine("db3").ssh(&format!("{patronictl} list -f json"))?,
         )?;
         let found =
             all.iter().find(|member| member["Role"] == role).and_then(|member| member["Member"].as_str());
@@ -179,7 +288,7 @@ impl Journey<'_> {
             })
         };
         let candidate = synchronous().await?;
-        self.command(&format!("ssh db1 {patronictl} failover --force --candidate {candidate}"), major)
+        self.command(&format!("ssh db3 {patronictl} failover --force --candidate {candidate}"), major)
             .await?;
         synchronous().await?;
         ensure!(self.member(patronictl, "Leader")? == candidate);

@@ -1,7 +1,7 @@
 ---
 argument_specs:
   main:
-    short_description: Configures the side-by-side upgrade of a Patroni cluster
+    short_description: Configures the upgrade of a Patroni cluster
     description:
       - The playbooks `prepare` and `cleanup` run this role on all hosts of the inventory, or on those of `prepare_members`.
     options:
@@ -9,6 +9,14 @@ argument_specs:
         description: Major version to upgrade to.
         type: int
         required: true
+      prepare_borrow:
+        description: Replicas to borrow instead of copying the data, as hosts or groups with commas between them. `true` chooses one.
+        type: raw
+        default: ""
+      prepare_new_hosts:
+        description: Replicas that become the whole new cluster, likewise. `finish` retires the other members.
+        type: str
+        default: ""
       prepare_accept_warnings:
         description: Whether to start even if `pgleap check` reports warnings.
         type: bool

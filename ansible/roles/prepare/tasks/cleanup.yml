@@ -36,6 +36,16 @@
       rm -f /etc/pgleap/prepared.json /etc/systemd/system/pgleap-patroni.service /etc/systemd/system/*.wants/pgleap-patroni.service
   changed_when: true
 
+- name: Resume confd
+  ansible.builtin.shell: # noqa: command-instead-of-module
+    cmd: |
+      set -e
+      systemctl start confd.service
+      rm /etc/systemd/system/confd.service.d/pgleap.conf
+      rmdir --ignore-fail-on-non-empty /etc/systemd/system/confd.service.d
+      systemctl daemon-reload
+    removes: /etc/systemd/system/confd.service.d/pgleap.conf
+
 - name: Remove the context and the certificates
   delegate_to: localhost
   become: false

@@ -93,6 +93,19 @@
   vars:
     prepare_own: "{{ prepare_result.stdout | from_json }}"
 
+- name: Try the addresses that clients use
+  ansible.builtin.import_tasks: step.yml
+  vars:
+    prepare_step: services
+
+- name: Add them to the plan
+  ansible.builtin.set_fact:
+    prepare_plan:
+      fleet: "{{ prepare_plan.fleet ~ prepare_tried | map(attribute='fleet') | join }}"
+      summary: "{{ prepare_plan.summary + prepare_tried | map(attribute='summary') | flatten | unique }}"
+  vars:
+    prepare_tried: "{{ prepare_hosts | map('extract', hostvars, ['prepare_result', 'stdout']) | map('from_json') | list }}"
+
 - name: Write the unit of the new Patroni
   ansible.builtin.copy:
     content: "{{ prepare_member.unit }}"

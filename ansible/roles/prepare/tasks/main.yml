@@ -4,6 +4,14 @@
     msg: This playbook supports neither --check nor an inventory with the groups pgleap_agents and pgleap_coordinators.
   when: ansible_check_mode or 'pgleap_agents' in groups or 'pgleap_coordinators' in groups
 
+- name: Refuse an unclear choice of hosts
+  ansible.builtin.fail:
+    msg: Set only one of prepare_borrow and prepare_new_hosts, to hosts or groups among the members in the inventory.
+  when: >-
+    prepare_borrows and prepare_new_hosts | length > 0 or prepare_chosen is not subset(prepare_hosts)
+    or prepare_pattern.split(',') | map('trim') | select | difference(prepare_hosts + groups | list) | length > 0
+    or prepare_pattern | length > 0 and prepare_chosen | length == 0
+
 - name: Find the state of an earlier run
   ansible.builtin.import_tasks: state.yml
 

@@ -50,7 +50,7 @@
   changed_when: true
   when: prepare_replica_identity | bool and prepare_member.is_primary
 
-- name: Check and start
+- name: Check the cluster
   delegate_to: localhost
   become: false
   run_once: true
@@ -76,7 +76,24 @@
         prepare_warns: "{{ prepare_check.stdout is search('(?m)^warning') and not prepare_accept_warnings | bool }}"
       failed_when: prepare_check.rc != 0 or prepare_warns
 
-    - name: Run pgleap start
-      ansible.builtin.command:
-        argv: "{{ prepare_pgleap + ['start', prepare_names.cluster] + (['--accept-warnings'] if prepare_accept_warnings | bool else []) }}"
-      changed_when: true
+# It would take members out of HAProxy's configuration while they are not in the DCS.
+- name: Suspend confd until the cleanup
+  ansible.builtin.shell: # noqa: command-instead-of-module
+    cmd: |
+      set -e
+      systemctl is-active --quiet confd.service || exit 0
+      mkdir -p /etc/systemd/system/confd.service.d
+      printf '[Unit]\nConditionPathExists=!/etc/pgleap/prepared.json\n' >/etc/systemd/system/confd.service.d/pgleap.conf
+      systemctl daemon-reload
+      systemctl stop confd.service
+      echo stopped
+  register: prepare_confd
+  changed_when: prepare_confd.stdout | length > 0
+
+- name: Run pgleap start
+  ansible.builtin.command:
+    argv: "{{ prepare_pgleap + ['start', prepare_names.cluster] + (['--accept-warnings'] if prepare_accept_warnings | bool else []) }}"
+  delegate_to: localhost
+  become: false
+  run_once: true
+  changed_when: true
