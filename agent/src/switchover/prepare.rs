@@ -315,8 +315,8 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let (node, tag) = (view.node(), view.cluster.tag.clone());
     let no_migration = fence::exclude_migrations(node).await;
     let other = view.other().clone();
-    for node in other.node.iter().chain([node]).filter(|node| node.swaps_port) {
-        Box::pin(crate::upgrade::one_server::prepare(node)).await?;
+    if let Some(source) = other.node.as_ref().filter(|source| source.swaps_port) {
+        Box::pin(crate::upgrade::one_server::prepare(&call.config, source, node)).await?;
     }
     let host = other.node.as_ref().map(|node| node.host.clone()).unwrap_or_default();
     let (sessions, peer) =

@@ -25,11 +25,21 @@ const UNIT_TIMEOUT: Duration = Duration::from_secs(15);
 const TRIGGER_INTERVAL: Duration = Duration::from_secs(1);
 const SOCKETS: &str = "unix_socket_directories";
 
-/// Before clients wait: fails if the configuration would not let the server restart, and shortens its shutdown.
-pub async fn prepare(node: &Node) -> Result<()> {
-    let (session, context) = (sql::connect_any(node).await?, || format!("cannot restart node {}", node.name));
-    configured(node, "port").await.with_context(context)?;
-    session.batch_execute("CHECKPOINT").await.with_context(context)
+/// Before clients wait: proves that the fenced `target` can restart, and shortens the shutdown of the `source`.
+pub async fn prepare(config: &AgentConfig, source: &Node, target: &Node) -> Result<()> {
+    let context = |node: &Node| format!("cannot restart node {}", node.name);
+    for node in [source, target] {
+        configured(node, "port").await.with_context(|| context(node))?;
+    }
+    let _held = crate::fence::hold(target).await;
+    // Otherwise the caller refuses the switchover.
+    if crate::fence::state(target).await?.operation().is_some() {
+        stop(target).await?;
+        start(config, target).await.map_err(|error| {
+            error.with_hint("Clients are not affected. Fix the cause, and start that server.")
+        })?;
+    }
+    sql::connect_any(source).await?.batch_execute("CHECKPOINT").await.with_context(|| context(source))
 }
 
 /// Runs the `target` of a switchover on the old node's port. The `source` stays stopped.
@@ -50,7 +60,9 @@ pub async fn swap(config: &AgentConfig, source: &Node, target: &Node, to: Side) 
             }
         }
     }
-    start(config, target).await
+    start(config, target)
+        .await
+        .map_err(|error| error.context("clients are DOWN").with_hint("Fix the cause; pgleap keeps trying."))
 }
 
 /// The old node's socket directories, with the one that the agent uses for the new node.

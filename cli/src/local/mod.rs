@@ -109,6 +109,11 @@ impl Local {
                 out.notice(&format!("the saved data is now in \"{}\"", kept.display()));
             }
             out.notice(&format!("removed the coordinator, the agent and their files, and dropped the role \"{ROLE}\" in the running servers"));
+            if let Some(old) =
+                installation.data_dirs.first().filter(|old| Path::new(&format!("{old}-seed")).exists())
+            {
+                out.notice(&format!("note: \"{old}\" and the seed \"{old}-seed\" remain; never start the seed, which shares its files with the new server"));
+            }
             if out.json {
                 out.value(&installation)?;
             }

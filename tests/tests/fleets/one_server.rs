@@ -59,6 +59,22 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
                     .is_err_and(|error| format!("{error:#}").contains("has not ended"))
             );
         }
+        if line == "finish main --yes" {
+            // It is valid, but there is no certificate.
+            let file = old.data_dir.join("postgresql.conf");
+            let original = std::fs::read_to_string(&file)?;
+            std::fs::write(&file, format!("{original}\nssl = on\n"))?;
+            let aborted = pgleap(back).await;
+            ensure!(
+                aborted.as_ref().is_err_and(|error| format!("{error:#}").contains("server.crt")),
+                "{aborted:?}"
+            );
+            ensure!(old.until("shop", "SELECT left(version(), 13)").await? == "PostgreSQL 18");
+            std::fs::write(&file, original)?;
+            old.start(&base).await?;
+            eventually("replication", TIMEOUT, async || pgleap("watch main --until-idle").await.map(Some))
+                .await?;
+        }
         if line == remove {
             let refused = pgleap("finish main --yes --remove-old").await;
             ensure!(
