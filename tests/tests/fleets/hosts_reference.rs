@@ -232,12 +232,14 @@ impl Journey<'_> {
         Ok(())
     }
 
-    /// Everything that must be the same afterwards, and anything that pgleap has left.
+    /// Everything that must be the same afterwards, and anything that pgleap has left. The repair after a failover may
+    /// have saved rows, which have to stay.
     fn configuration(&self) -> Result<String> {
         let files = "cat /etc/patroni/patroni.yml /etc/systemd/system/patroni.service; sha256sum /etc/haproxy/*.cfg /etc/pgbouncer/*; \
             data=$(sed -n 's/ *data_dir: //p' /etc/patroni/patroni.yml); etc=/etc${data#/var/lib}; grep . $etc/pg_hba.conf; \
             grep -o '[a-z-]*[.]service' /proc/$(head -n 1 $data/postmaster.pid)/cgroup | head -n 1; \
-            grep -ls 'pgleap fence' $etc/* $data/*; ls -d /etc/pgleap /var/lib/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; systemctl is-active confd";
+            grep -ls 'pgleap fence' $etc/* $data/*; find /var/lib/pgleap -path '*/agent/saved' -prune -o '(' ! -type d -o -empty ')' -print; \
+            ls -d /etc/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; systemctl is-active confd";
         let mut all = self
             .members
             .iter()
