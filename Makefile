@@ -66,6 +66,9 @@ setup-backups:
 setup-zookeeper:
 	tests/setup/packages.sh default-jre-headless libzookeeper-java
 
+setup-vip-manager: setup-servers
+	tests/setup/servers.sh vip-manager
+
 setup-hosts: setup build-tests
 	tests/setup/hosts.sh
 
@@ -121,13 +124,13 @@ test-upgrades: setup-metrics
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
-test-patroni: setup-hosts setup-zookeeper
+test-patroni: setup-hosts setup-zookeeper setup-vip-manager
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint setup-zookeeper setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
+test-all: lint setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
 	tests/nextest.sh default
 
 simulate: export SEEDS ?= 500
@@ -180,5 +183,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-quick setup-zookeeper setup-newest-major setup-metrics
+.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-newest-major setup-metrics
 .PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -129,6 +129,12 @@ pub struct TakeoverConfig {
     /// What changes in the files of a backup tool.
     #[serde(default)]
     pub option: Vec<IniOption>,
+    /// The command that keeps the leader's virtual address on this host while the old scope has no leader.
+    #[serde(default)]
+    pub hold_address: Vec<String>,
+    /// The command after which that address follows the leader again.
+    #[serde(default)]
+    pub release_address: Vec<String>,
 }
 
 /// One `[[patroni.takeover.option]]`.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a program from Debian's newest suite, next to the machine's own, and prints the path of its binary.
 #
-#   newest.sh /usr/sbin/pgbouncer    the package has the name of the program
+#   newest.sh /usr/sbin/pgbouncer [PACKAGE]    by default, the package has the name of the program
 #
 # As with postgres.sh, the machine's apt and dpkg state is not changed. An existing tree is kept; delete its directory to
 # fetch the suite's current version.
@@ -11,8 +11,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
 . ./lib.sh
 
-path=${1:?usage: newest.sh PATH}
-package=${path##*/}
+path=${1:?usage: newest.sh PATH [PACKAGE]}
+package=${2:-${path##*/}}
 recipe=1 # of the tree below; raise it to have it built again
 suite=forky
 cache=$(cache_dir)

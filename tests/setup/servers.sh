@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the servers that fleets consist of, and an ordinary user to run them. Their locations go into target/pg.env.
 #
-#   servers.sh NAME...    patroni, newest-pgbouncer, or a PostgreSQL version as postgres.sh names it
+#   servers.sh NAME...    patroni, newest-pgbouncer, vip-manager, or a PostgreSQL version as postgres.sh names it
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -38,6 +38,9 @@ for spec in "$@"; do
     elif [ "$spec" = newest-pgbouncer ]; then
         program=$(./newest.sh /usr/sbin/pgbouncer)
         provide PGLEAP_NEWEST_PGBOUNCER "$program" "$program"
+    elif [ "$spec" = vip-manager ]; then
+        program=$(./newest.sh /usr/bin/vip-manager vip-manager2)
+        provide PGLEAP_VIP_MANAGER "$program" "$program"
     elif bin=$(./postgres.sh "$spec"); then
         provide "PGLEAP_PG${name/-/_}_BIN" "$bin" "$bin/postgres"
     elif [[ $spec =~ ^(11|12|14|17-older|19)$ ]]; then

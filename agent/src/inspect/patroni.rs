@@ -38,7 +38,10 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
     let name = member_name(&rest, &status, &cluster).await;
     let mode = &dynamic["synchronous_mode"];
     let file = fence::hba_file(node).await?.original()?;
+    let daemon = Daemon::of(config, node, patroni)?;
     Ok(PatroniFacts {
+        registers_service: daemon.registers_service(),
+        holds_address: daemon.holds_address(),
         error: String::new(),
         diagnostic: None,
         version: status.patroni.version,
@@ -53,9 +56,9 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         puts_fence_back: true,
         required_standbys: required_standbys(&dynamic),
         removal_refused: Some(
-            Daemon::of(config, node, patroni)?
+            daemon
                 .check_removable(config)
-                .and_then(|()| Daemon::of(config, node, patroni)?.check_takeover(config))
+                .and_then(|()| daemon.check_takeover(config))
                 .err()
                 .map(|error| error.to_string())
                 .unwrap_or_default(),

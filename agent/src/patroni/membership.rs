@@ -196,11 +196,16 @@ impl Daemon<'_> {
         self.wake_all(config).await;
         let wait = Wait::of(JOIN_TIMEOUT);
         for member in members {
-            while check_scope(&rest(config, member)?, member).await.is_ok_and(|status| !status.pause)
-                && wait.again().await
-            {}
+            while check_scope(&rest(config, member)?, member).await.is_ok_and(|status| !status.pause) {
+                if !wait.again().await {
+                    let message = format!("the old member at {} has not been paused", member.rest);
+                    return Err(StepError::new(Code::PatroniTakeoverFailed, message)
+                        .with_hint("Fix the cause in Patroni's log, then retry."));
+                }
+            }
         }
         self.stop_server().await?;
+        // A leader key that is not released expires.
         while self.observe().await?.is_some_and(|own| own.member.role == "leader") && wait.again().await {
             self.wake().await?;
         }

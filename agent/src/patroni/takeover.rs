@@ -61,6 +61,9 @@ impl Takeover<'_> {
             self.enter(&between).await?;
             between.move_rest_port(&after, held).await?;
         }
+        if new.holds_address() {
+            new.command(cx, "release_address", &new.takeover()?.release_address).await?;
+        }
         let options = &new.takeover()?.option;
         set_options(options)?;
         for option in options {
@@ -189,6 +192,25 @@ impl Daemon<'_> {
             StepError::new(Code::PatroniCommandMissing, message)
                 .with_hint("Add it, restart the agent, then retry.")
         })
+    }
+
+    /// Whether the member's file has Patroni publish it in Consul's DNS.
+    pub fn registers_service(&self) -> bool {
+        let file = document(&self.text().unwrap_or_default(), "").unwrap_or_default();
+        ![Value::Null, json!(false)].contains(&file["consul"]["register_service"])
+    }
+
+    /// Whether a virtual address follows the leader of the scope that this member takes over.
+    pub fn holds_address(&self) -> bool {
+        self.takeover().is_ok_and(|takeover| !takeover.hold_address.is_empty())
+    }
+
+    /// Keeps that address on this host, if it is here, until the member has joined the scope.
+    pub async fn hold_address(&self, cx: &Context) -> Result<()> {
+        if self.holds_address() {
+            self.command(cx, "hold_address", &self.takeover()?.hold_address).await?;
+        }
+        Ok(())
     }
 
     fn text(&self) -> Result<String> {

@@ -86,6 +86,22 @@ async fn status(config: &AgentConfig, node: &Node) -> Value {
     timeout(REST_TIMEOUT, reply).await.ok().flatten().unwrap_or_default()
 }
 
+/// During a finish, a new node responds on the REST port of the member that it replaces.
+async fn new_status(config: &AgentConfig, node: &Node, old: &Node) -> Value {
+    let moved = || {
+        let mut moved = node.clone();
+        let rest = &mut moved.patroni.as_mut()?.rest;
+        *rest = format!("{}:{}", rest.rsplit_once(':')?.0, old.patroni.as_ref()?.rest.rsplit_once(':')?.1);
+        Some(moved)
+    };
+    let started = Instant::now();
+    match (status(config, node).await, moved()) {
+        // A host that is down must not delay the round twice.
+        (Value::Null, Some(moved)) if started.elapsed() < REST_TIMEOUT => status(config, &moved).await,
+        (found, _) => found,
+    }
+}
+
 /// Follows the failovers of both clusters, also while no coordinator runs.
 pub(super) async fn follow(poolers: Weak<Poolers>) {
     loop {
@@ -126,8 +142,10 @@ async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
     if !member.new.first().map_or(Ok(false), |new| driver.is_configured_for(&Ends::between(new, old)))? {
         return Ok(());
     }
-    let (own, new) =
-        tokio::join!(status(config, old), join_all(member.new.iter().map(|node| status(config, node))));
+    let (own, new) = tokio::join!(
+        status(config, old),
+        join_all(member.new.iter().map(|node| new_status(config, node, old)))
+    );
     let (slot, is_replica) = (poolers.slot(&key), own["role"] == "replica");
     if !is_replica {
         slot.lock().await.writers_until = Some(Instant::now() + FALL_TIME);

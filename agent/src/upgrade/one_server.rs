@@ -91,7 +91,13 @@ pub async fn stop(node: &Node) -> Result<()> {
         .map(|unit| ["", "systemd"].map(|root| Path::new("/sys/fs/cgroup").join(root).join(&unit)));
     ctl::manager(node).stop(StopMode::Fast).await?;
     let wait = Wait::quick(UNIT_TIMEOUT);
-    while groups.iter().flatten().any(|group| group.exists()) && wait.again().await {}
+    while groups.iter().flatten().any(|group| group.exists()) {
+        // An error would leave the server stopped.
+        if !wait.again().await {
+            tracing::warn!(node = node.name, "the systemd unit of the stopped server is still active");
+            break;
+        }
+    }
     Ok(())
 }
 

@@ -140,15 +140,8 @@ pub(super) fn notes(member: &Member, poolers: &[Pooler]) -> Vec<String> {
         let (user, name) = (&member.service.user, &member.node.name);
         notes.push(format!("warning: no PgBouncer of user {user} leads to member {name}: its clients cannot reach a primary between a switchover and \"finish\""));
     }
-    for name in ["consul-template", "vip-manager"].into_iter().filter(|name| !Process::named(name).is_empty())
-    {
-        notes.push(format!("warning: {name} may follow the DCS, where the cluster has no members for a part of \"finish\"; see docs/prepare.md"));
-    }
     if Process::named("haproxy").is_empty() {
-        notes.push(
-            "note: if confd configures a load balancer on another host, stop it there until the end"
-                .to_owned(),
-        );
+        notes.push("warning: if confd or consul-template configures a load balancer on another host, prepare_balancers must name that host".to_owned());
     }
     notes.extend(haproxy::services().iter().filter(|one| one.targets.contains(&member.node.port)).map(|one| {
         format!("warning: HAProxy's service {} bypasses PgBouncer: its clients cannot reach a primary between a switchover and \"finish\"", one.name)

@@ -25,7 +25,7 @@ use super::fleet_file::is_occupied;
 use super::member::Member;
 use super::patroni_file::{Live, generate};
 use super::pgbackrest::{self, PgBackRest};
-use super::service::SYSTEMCTL;
+use super::service::{HOLD_UNIT, SYSTEMCTL, hold_unit};
 use super::{DIRECTORY, Input, UNIT, read, refusal, word};
 
 /// On a host without a new node: a link to the name that Patroni's file has once the member has left.
@@ -102,7 +102,8 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
         "roots": roots,
         "writable": writable,
         "programs": [&old.bin_dir, &new.bin_dir],
-        "units": [&service.unit, UNIT],
+        "units": [&service.unit, UNIT, HOLD_UNIT],
+        "hold_unit": hold_unit().await?.unwrap_or_default(),
         "settings": agent_settings(member, &scope, takeover.as_ref())?,
         "psql": psql,
         "summary": Vec::from_iter(backup.options.iter().map(|one| format!("note: finish will set {}={} in {}", one.name, one.value, one.file.display()))),
@@ -225,8 +226,17 @@ async fn new_patroni(
         &Config::parse(&yaml, "the generated file").with_context(|| "could not configure Patroni")?,
         &replace,
     )?;
-    let takeover =
-        TakeoverConfig { patronictl: service.patronictl(), replace, option: backup.options.clone() };
+    let has_address = hold_unit().await?.is_some();
+    let hold = |verb| {
+        Vec::from_iter([SYSTEMCTL, verb, HOLD_UNIT].into_iter().filter(|_| has_address).map(str::to_owned))
+    };
+    let takeover = TakeoverConfig {
+        patronictl: service.patronictl(),
+        replace,
+        option: backup.options.clone(),
+        hold_address: hold("start"),
+        release_address: hold("stop"),
+    };
     Ok((yaml, Some(takeover), backup))
 }
 

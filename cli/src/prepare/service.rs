@@ -12,6 +12,7 @@ use pgleap_agent::host::program::Program;
 use super::{DIRECTORY, UNIT, read, refusal, word};
 
 pub(super) const SYSTEMCTL: &str = "/bin/systemctl";
+pub(super) const HOLD_UNIT: &str = "pgleap-hold-address.service";
 
 pub(super) struct Process {
     pub pid: Pid,
@@ -77,6 +78,25 @@ async fn systemctl(arguments: &[&str], unit: &str) -> Result<String> {
         .stdout
         .trim()
         .to_owned())
+}
+
+/// A unit that suspends vip-manager, if that runs here. Stopping vip-manager would remove its address.
+pub(super) async fn hold_unit() -> Result<Option<String>> {
+    let listed =
+        systemctl(&["list-units", "--plain", "--no-legend", "--state=active"], "vip-manager*.service")
+            .await?;
+    let units = listed.lines().filter_map(|line| line.split_whitespace().next());
+    match (units.map(word).collect::<Result<Vec<_>>>()?.as_slice(), Process::named("vip-manager").len()) {
+        ([], 0) => Ok(None),
+        ([unit], _) => Ok(Some(format!(
+            "[Unit]\nDescription=Suspends vip-manager during pgleap finish\n\n[Service]\nType=oneshot\nRemainAfterExit=yes\n\
+             ExecStart={SYSTEMCTL} kill --signal=STOP {unit}\nExecStop={SYSTEMCTL} kill --signal=CONT {unit}\n"
+        ))),
+        _ => Err(refusal(
+            "vip-manager does not run as exactly one service whose name starts with \"vip-manager\"",
+            "Rename its unit, or write the new cluster's files yourself; see docs/patroni.md.",
+        )),
+    }
 }
 
 impl Service {

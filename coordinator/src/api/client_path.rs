@@ -40,7 +40,7 @@ impl Api {
             .await;
             let error =
                 reply.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(CHECK_TIMEOUT)))).err()?;
-            let (message, cure) = match at.what.member() {
+            let (message, hint) = match at.what.member() {
                 _ if error.is(Code::ClientPathBroken) => (error.message, error.hint),
                 // The load balancer does not notice that. For other poolers, there is a reminder.
                 Some(_) => (
@@ -49,7 +49,7 @@ impl Api {
                 ),
                 None => return None,
             };
-            Some(problem(message, cure))
+            Some(problem(message, hint))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -92,9 +92,9 @@ fn fault(found: &ServiceFacts, writes: bool, major: Option<u32>) -> Option<Strin
     }
 }
 
-fn problem(message: String, cure: String) -> FollowerProblem {
+fn problem(message: String, hint: String) -> FollowerProblem {
     let (kind, code) = ("client-path".to_owned(), Code::ClientPathBroken.to_string());
-    FollowerProblem { kind, code, message, cure, needs_attention: true, ..FollowerProblem::default() }
+    FollowerProblem { kind, code, message, cure: hint, needs_attention: true, ..FollowerProblem::default() }
 }
 
 /// Another problem, such as a stopped server, may be the cause, and so remains the reason.

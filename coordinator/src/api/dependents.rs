@@ -6,7 +6,7 @@ use futures::future::join_all;
 use pgleap_core::neighbors::{self, Dependent, Report};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status};
-use pgleap_proto::agent::{InspectReply, InspectRequest, NodeQuery};
+use pgleap_proto::agent::{InspectReply, InspectRequest, NodeQuery, PatroniFacts};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
@@ -51,9 +51,10 @@ impl Api {
         take_port: bool,
     ) -> Result<(), Diagnostic> {
         let has_members = operation.traffic.writer == Side::New && operation.plan.replaces_members();
-        if has_members && take_port {
-            Box::pin(self.check_replaceable(operation)).await?;
-        }
+        let members = match has_members && take_port {
+            true => Box::pin(self.check_replaceable(operation)).await?,
+            false => Vec::new(),
+        };
         let Some(topology) =
             operation.plan.traffic_topology().filter(|_| accepted.iter().all(|value| value != DEPENDENTS))
         else {
@@ -73,6 +74,7 @@ impl Api {
         found.extend((has_members && !take_port).then(|| {
             "the clients of the old Patroni members, which would no longer follow a failover; on shared hosts, add --take-port".to_owned()
         }));
+        found.extend(dcs_clients(&members, &topology.leader(retired).host, &kept.host));
         // In any other state, a primary is known to be lost.
         let primary = all.iter().filter(|(at, _)| at.what.name == topology.leader(retired).what.name);
         for (at, result) in primary.chain(&[(kept, moved)]).filter(|_| operation.status == Status::Ready) {
@@ -109,7 +111,8 @@ impl Api {
     }
 
     /// Refuses unless the agents can stop the old cluster's Patroni, and change the files of both.
-    async fn check_replaceable(&self, operation: &Operation) -> Result<(), Diagnostic> {
+    async fn check_replaceable(&self, operation: &Operation) -> Result<Vec<PatroniFacts>, Diagnostic> {
+        let mut members = Vec::new();
         for (side, at) in operation.plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default()
         {
             let query =
@@ -118,7 +121,10 @@ impl Api {
             if operation.abandoned.contains(&at.host) {
                 continue;
             }
-            let refused = match self.inspect_host(&at, request, true, FINISH_TIMEOUT).await {
+            let reply = self.inspect_host(&at, request, true, FINISH_TIMEOUT).await;
+            members
+                .extend(reply.iter().flat_map(|reply| &reply.nodes).filter_map(|node| node.patroni.clone()));
+            let refused = match reply {
                 Err(error) => Some(error),
                 Ok(reply) => match reply.nodes.into_iter().find_map(|node| node.patroni?.removal_refused) {
                     // The step of an old member that is down makes the same check before it changes anything.
@@ -135,7 +141,7 @@ impl Api {
                     .with_hint("Start what is down, or abandon the host. Each agent must control both Patroni services; see docs/clients.md."));
             }
         }
-        Ok(())
+        Ok(members)
     }
 
     pub(super) async fn inspect_cluster<'t>(
@@ -191,10 +197,42 @@ impl Api {
     }
 }
 
+/// The clients that find the primary by the old scope's leader, which is missing during a takeover.
+fn dcs_clients(members: &[PatroniFacts], old_host: &str, new_host: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    if members.iter().any(|member| member.registers_service) {
+        found.push(
+            "the clients of the cluster's names in Consul, which do not resolve during the finish".to_owned(),
+        );
+    }
+    if old_host != new_host && members.iter().any(|member| member.holds_address) {
+        found.push(format!(
+            "the clients of vip-manager's address, which is down during the finish unless the old cluster's \
+             leader is on host {new_host} too; side by side, move it there with \"patronictl switchover\""
+        ));
+    }
+    found
+}
+
 fn reports<'a>(all: &'a [(&OnHost<Node>, Inspected)]) -> Vec<Report<'a>> {
     all.iter().map(|(at, found)| (&at.what, found.as_ref().ok().and_then(Option::as_ref))).collect()
 }
 
 fn lines(kinds: &[Vec<Dependent>]) -> Vec<String> {
     first_items(kinds.iter().flatten().map(Dependent::to_string), kinds.iter().map(Vec::len).sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_address_that_stays_on_its_host_survives_a_takeover() {
+        let address = [PatroniFacts { holds_address: true, ..PatroniFacts::default() }];
+        let consul = [PatroniFacts { registers_service: true, ..PatroniFacts::default() }];
+        assert!(dcs_clients(&[PatroniFacts::default()], "a", "b").is_empty());
+        assert!(dcs_clients(&address, "a", "a").is_empty());
+        assert!(dcs_clients(&address, "a", "b")[0].contains("on host b"));
+        assert!(dcs_clients(&consul, "a", "a")[0].contains("Consul"));
+    }
 }

@@ -124,9 +124,10 @@ impl Hosts {
             .collect();
         // Share Patroni's Python environment too, because it works only at this path.
         shared.extend(patroni::environment(&hosts.binaries)?);
-        let pgbackrest = hosts.binaries.setting("PGLEAP_NEWEST_PGBACKREST");
-        shared
-            .extend(pgbackrest.and_then(|path| path.strip_suffix("/usr/bin/pgbackrest")).map(PathBuf::from));
+        for program in ["PGLEAP_NEWEST_PGBACKREST", "PGLEAP_VIP_MANAGER"] {
+            let path = hosts.binaries.setting(program);
+            shared.extend(path.and_then(|path| path.rsplit_once("/usr/bin/")).map(|(tree, _)| tree.into()));
+        }
         for (name, last) in names.iter().zip(2..) {
             let at = hosts.directory.path().join(name);
             let addresses = [format!("{net}.{last}"), format!("{net6}:{last}")];

@@ -174,6 +174,28 @@ impl Reference {
         config
     }
 
+    /// Gives the leader a virtual address, and returns how the application connects to the PgBouncer there.
+    pub fn start_vip_manager(&self) -> Result<Config> {
+        let program =
+            self.hosts.binaries.setting("PGLEAP_VIP_MANAGER").context("run `make setup-vip-manager`")?;
+        let address =
+            format!("{}.200", self.hosts.machines[0].address.rsplit_once('.').context("an address")?.0);
+        for host in &self.hosts.machines {
+            let unit = format!(
+                "[Service]\nExecStart={program} --ip {address} --netmask 24 --interface {} --dcs-endpoints http://{}:2379 \
+                 --trigger-key /service/shop/leader --trigger-value {}\n",
+                host.ssh("ls /sys/class/net | grep -m 1 '^host\\|^eth'")?,
+                host.address,
+                host.name
+            );
+            host.put("/etc/systemd/system/vip-manager.service", 0o644, &unit)?;
+            host.ssh("systemctl start vip-manager")?;
+        }
+        let mut config = Config::new();
+        config.host(address).port(6432).user(APP).password(PASSWORD).dbname("shop");
+        Ok(config)
+    }
+
     /// Starts clients that write at this rate.
     pub async fn load(&self, rate: f64) -> Result<Ledger> {
         Ledger::start(vec![Target::new("shop", self.config(false))], ledger::Options::light(rate)).await

@@ -33,8 +33,14 @@ async fn with_new_hosts() -> Result<()> {
     upgrade(Stack::Current, Way::NewHosts).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn patroni_with_vip_manager() -> Result<()> {
+    upgrade(Stack::Current, Way::VirtualAddress).await
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Way {
+    VirtualAddress,
     SideBySide,
     Borrow,
     NewHosts,
@@ -86,6 +92,39 @@ impl Journey<'_> {
             self.without_failures(finish, 18).await?;
         }
         Ok(())
+    }
+
+    async fn virtual_address(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        let (fleet, config) = (self.fleet, self.fleet.start_vip_manager()?);
+        let write = async || {
+            connect(&config).await?.batch_execute("SELECT txid_current()").await?;
+            Ok(Some(()))
+        };
+        self.command(prepare, 15).await?;
+        self.without_failures(switchover, 18).await?;
+        self.fail_over(OLD, 18).await?;
+        self.ready(1, "reverse").await?;
+        let refused = fleet.run(finish).await;
+        ensure!(
+            refused.as_ref().is_err_and(|error| error.to_string().contains("vip-manager")),
+            "{refused:?}"
+        );
+        let leader = self.member(NEW, "Leader")?;
+        self.command(&format!("ssh db3 {OLD} failover --force --candidate {leader}"), 18).await?;
+        self.ready(2, "reverse").await?;
+        let writes = async {
+            loop {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                write().await.context("the virtual address during the finish")?;
+            }
+        };
+        tokio::select! {
+            finished = self.without_failures(finish, 18) => finished?,
+            failed = writes => return failed,
+        }
+        self.fail_over(OLD, 18).await?;
+        eventually("the address on the next leader", STAGE_TIMEOUT, write).await?;
+        fleet.hosts.machine(&leader).ssh("! ip address | grep secondary").map(drop)
     }
 
     async fn borrow(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
@@ -166,6 +205,7 @@ impl Journey<'_> {
         let (fleet, before) = (self.fleet, self.configuration()?);
         match self.way {
             Way::SideBySide => self.side_by_side(commands).await?,
+            Way::VirtualAddress => self.virtual_address(commands).await?,
             Way::Borrow => self.borrow(commands).await?,
             Way::NewHosts => self.new_hosts(commands).await?,
         }

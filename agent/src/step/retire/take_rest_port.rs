@@ -57,6 +57,9 @@ impl Step for TakeRestPortStep {
                 poolers.point(node).await?;
             }
             checkpoint(member).await;
+            if is_primary {
+                new.hold_address(cx).await?;
+            }
             new.take_rest_port(cx, &old, &moved).await?;
         }
         old.stop_server().await?;

@@ -17,6 +17,10 @@ argument_specs:
         description: Replicas that become the whole new cluster, likewise. `finish` retires the other members.
         type: str
         default: ""
+      prepare_balancers:
+        description: Other hosts, separated by commas, on which confd or consul-template configures HAProxy.
+        type: str
+        default: ""
       prepare_accept_warnings:
         description: Whether to start even if `pgleap check` reports warnings.
         type: bool

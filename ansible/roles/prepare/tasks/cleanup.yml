@@ -30,21 +30,28 @@
   changed_when: true
   when: prepare_names is defined and (prepare_status.stdout | from_json).operations | length > 0
 
-- name: Remove the unit of the new Patroni, and the record of the operation
-  ansible.builtin.shell:
-    cmd: >-
-      rm -f /etc/pgleap/prepared.json /etc/systemd/system/pgleap-patroni.service /etc/systemd/system/*.wants/pgleap-patroni.service
-  changed_when: true
-
-- name: Resume confd
+- name: Resume confd and consul-template
   ansible.builtin.shell: # noqa: command-instead-of-module
     cmd: |
       set -e
-      systemctl start confd.service
-      rm /etc/systemd/system/confd.service.d/pgleap.conf
-      rmdir --ignore-fail-on-non-empty /etc/systemd/system/confd.service.d
-      systemctl daemon-reload
-    removes: /etc/systemd/system/confd.service.d/pgleap.conf
+      for unit in confd.service consul-template.service; do
+        [ -e /etc/systemd/system/$unit.d/pgleap.conf ] || continue
+        rm /etc/systemd/system/$unit.d/pgleap.conf
+        rmdir --ignore-fail-on-non-empty /etc/systemd/system/$unit.d
+        systemctl daemon-reload
+        systemctl start $unit
+      done
+  delegate_to: "{{ item }}"
+  loop: "{{ prepare_hosts | union(prepare_names.balancers | default([])) }}"
+  run_once: true
+  changed_when: true
+
+- name: Remove the generated units, and the record of the operation
+  ansible.builtin.shell:
+    cmd: >-
+      rm -f /etc/pgleap/prepared.json /etc/systemd/system/pgleap-patroni.service /etc/systemd/system/*.wants/pgleap-patroni.service
+      /etc/systemd/system/pgleap-hold-address.service
+  changed_when: true
 
 - name: Remove the context and the certificates
   delegate_to: localhost

@@ -34,6 +34,7 @@
     prepare_names:
       cluster: "{{ prepare_planned.cluster }}"
       context: "{{ prepare_names.context | default(prepare_context or prepare_planned.cluster) }}"
+      balancers: "{{ prepare_names.balancers | default([]) | union(prepare_balancers.split(',') | map('trim') | select | list) }}"
   vars:
     prepare_planned: "{{ prepare_result.stdout | from_json }}"
 
@@ -105,6 +106,13 @@
       summary: "{{ prepare_plan.summary + prepare_tried | map(attribute='summary') | flatten | unique }}"
   vars:
     prepare_tried: "{{ prepare_hosts | map('extract', hostvars, ['prepare_result', 'stdout']) | map('from_json') | list }}"
+
+- name: Write the unit that holds the address of vip-manager
+  ansible.builtin.copy:
+    content: "{{ prepare_member.hold_unit }}"
+    dest: /etc/systemd/system/pgleap-hold-address.service
+    mode: "0644"
+  when: prepare_member.hold_unit | length > 0
 
 - name: Write the unit of the new Patroni
   ansible.builtin.copy:

@@ -76,17 +76,22 @@
         prepare_warns: "{{ prepare_check.stdout is search('(?m)^warning') and not prepare_accept_warnings | bool }}"
       failed_when: prepare_check.rc != 0 or prepare_warns
 
-# It would take members out of HAProxy's configuration while they are not in the DCS.
-- name: Suspend confd until the cleanup
+# They would take members out of HAProxy's configuration while these are not in the DCS.
+- name: Suspend confd and consul-template until the cleanup
   ansible.builtin.shell: # noqa: command-instead-of-module
     cmd: |
       set -e
-      systemctl is-active --quiet confd.service || exit 0
-      mkdir -p /etc/systemd/system/confd.service.d
-      printf '[Unit]\nConditionPathExists=!/etc/pgleap/prepared.json\n' >/etc/systemd/system/confd.service.d/pgleap.conf
-      systemctl daemon-reload
-      systemctl stop confd.service
-      echo stopped
+      for unit in confd.service consul-template.service; do
+        systemctl is-active --quiet $unit || continue
+        mkdir -p /etc/systemd/system/$unit.d
+        printf '[Unit]\nConditionPathExists=!/\n' >/etc/systemd/system/$unit.d/pgleap.conf
+        systemctl daemon-reload
+        systemctl stop $unit
+        echo stopped
+      done
+  delegate_to: "{{ item }}"
+  loop: "{{ prepare_hosts | union(prepare_names.balancers) }}"
+  run_once: true
   register: prepare_confd
   changed_when: prepare_confd.stdout | length > 0
 
