@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "step",
         "agent",
         "databases",
+        "tasks",
         "raft",
         "many",
         "fleet",

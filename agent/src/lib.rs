@@ -1,9 +1,10 @@
-//! The pgleap daemon on each database host. It acts on one host and never decides.
+//! The pgleap daemon on each database host. It acts on one host, and never decides which cluster accepts writes.
 //!
 //! A request arrives at [`server`]. [`state::journal`] checks its fencing token and writes it to disk. Then
 //! [`run`] takes its [`step`] through probe, act and verify (or undo). Steps reach PostgreSQL through [`pg`],
-//! and start long programs through [`host::jobs`], which outlive the daemon.
+//! and start long programs through [`host::jobs`], which outlive the daemon. [`task`] runs its background work.
 
+pub mod balancer;
 pub mod config;
 pub mod context;
 pub mod continuity;
@@ -31,6 +32,7 @@ pub mod server;
 pub mod state;
 pub mod step;
 pub mod switchover;
+pub mod task;
 pub mod throughput;
 pub mod upgrade;
 pub mod validate;

@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Upgrade", &["start", "switch-reads", "switchover", "reverse", "convert", "finish"]),
     ("Monitor", &["status", "watch", "events", "logs", "web", "audit", "report"]),
     ("Control an operation", &["hold", "proceed", "database", "throttle", "retry", "cancel", "abandon"]),
-    ("Verify and troubleshoot", &["validate", "diff", "statements", "resync", "evidence", "explain"]),
+    ("Verify and troubleshoot", &["validate", "diff", "statements", "ddl", "resync", "evidence", "explain"]),
     ("Administer pgleap", &["local", "prepare", "serve", "members", "pki"]),
     ("Other", &["completions", "manual", "version"]),
 ];

@@ -14,6 +14,7 @@ mod completions;
 mod context;
 mod convert;
 mod database;
+mod ddl;
 mod deletions;
 mod diff;
 mod events;
@@ -322,6 +323,9 @@ enum Command {
     Report(report::Report),
     /// Change the rate limit of a logical or side-by-side copy and of resynchronizations
     Throttle(throttle::Throttle),
+    /// Show, retry or resolve DDL that has not run on the subscriber
+    #[command(subcommand)]
+    Ddl(ddl::Ddl),
     /// Explain an error code, a check or a step; needs no coordinator
     Explain(explain::Explain),
     /// Set up or remove pgleap for the one server on this host
@@ -409,6 +413,7 @@ async fn run(command: Command, connection: &Connection, version: &str, out: &mut
         Command::Events(args) => args.run(connection, out).await,
         Command::Logs(args) => args.print(connection, out, true).await,
         Command::Report(args) => args.run(connection, out).await,
+        Command::Ddl(args) => args.run(connection, out).await,
         Command::Throttle(args) => args.run(connection, out).await,
         Command::Evidence(args) => args.run(connection, out).await,
         Command::Diff(args) => args.run(connection, out).await,

@@ -112,6 +112,10 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
         Some(OperationState::Waiting) if !operation.idle => Tone::Warn,
         _ => Tone::Good,
     };
+    if !operation.headline.is_empty() {
+        let headline = operation.headline.lines().next().unwrap_or_default();
+        lines.push(out.paint(Tone::Bad, &format!("{}: {headline}", operation.cluster)));
+    }
     let attention = if operation.needs_attention { ", needs attention" } else { "" };
     lines.push(format!(
         "{}  {} → {}  {}  {}  since {} by {}",

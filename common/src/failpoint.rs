@@ -8,6 +8,8 @@
 //! | `NAME.abort` | the file is removed, then the process ends at once without any clean-up, as by SIGKILL |
 //! | `NAME.hold` | the process creates `NAME.held` and waits at the failpoint until `NAME.hold` is gone |
 //! | `NAME.fail` | the file is removed, and [`reach`] returns an error |
+//! | `NAME.error`, `NAME.panic` | [`reach`] returns an error, or panics, for as long as the file exists |
+//! | `NAME.value` | [`threshold`] returns the number in the file |
 //!
 //! A failpoint that every step reaches is also named `NAME@STEP`, to address a single step. If
 //! `NAME.abort` contains a number N, the process ends when it reaches the failpoint for the N-th time.
@@ -67,6 +69,14 @@ pub async fn reach_of(name: &'static str, instance: &str) -> Result<(), Injected
     }
     let _ = (name, instance);
     Ok(())
+}
+
+/// A limit that a test can scale down, so that small data takes the path for large data.
+pub fn threshold(name: &'static str, usual: u64) -> u64 {
+    #[cfg(debug_assertions)]
+    let usual = control::points(name, "").iter().find_map(control::Point::value).unwrap_or(usual);
+    let _ = name;
+    usual
 }
 
 /// Reaches the failpoint whenever the future is pending. Only the first time can pause it or
@@ -153,7 +163,12 @@ mod control {
 
         /// Consumes the `fail` file, and returns whether it existed.
         pub(super) fn fails(&self) -> bool {
-            fs::remove_file(self.file("fail")).is_ok()
+            assert!(!self.file("panic").exists(), "panic injected by a test");
+            self.file("error").exists() || fs::remove_file(self.file("fail")).is_ok()
+        }
+
+        pub(super) fn value(&self) -> Option<u64> {
+            fs::read_to_string(self.file("value")).ok()?.trim().parse().ok()
         }
 
         /// Waits as long as a test holds the failpoint.

@@ -279,6 +279,8 @@ codes! {
     IdleSlotMissing = 3120,
     FailoverUnprotected = 3121,
     MigrationDelayed = 3122,
+    TaskFailing = 3123,
+    DdlNotResolved = 3124,
     // Failover
     SubscriberAhead = 3201,
     FailoverSlotMissing = 3202,

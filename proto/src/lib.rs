@@ -4,6 +4,7 @@
 pub mod bounds;
 pub mod caller;
 mod code;
+mod condition;
 mod diagnostic;
 pub mod fencing_token;
 pub mod handover;

@@ -28,15 +28,12 @@ pub mod skips;
 mod trail;
 mod waldump;
 
-use std::collections::HashMap;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
+use async_trait::async_trait;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Subscribe, Validate};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
 
 pub use attach::{after_failover, begin, begin_one, is_attached, set_attached};
 
@@ -44,9 +41,7 @@ pub(crate) use publisher::Publisher;
 
 use crate::error::{Result, required};
 use crate::state::records::{self, Record};
-
-/// Interval between two checks of the permits.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::task::{Scope, Task, table};
 
 /// The subscriptions of a node that the plan names as primary.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -86,36 +81,23 @@ pub fn is_publisher(state_dir: &Path, operation: &str, params: &Validate) -> boo
 }
 
 /// Looks after the subscriptions of all operations on this host.
-pub async fn run(state_dir: PathBuf, ended: CancellationToken) {
-    let mut tasks: HashMap<(String, String), JoinHandle<_>> = HashMap::new();
-    while ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-        tasks.retain(|_, task| !task.is_finished());
-        for key in records::list::<Attachment>(&state_dir) {
-            tasks.entry(key).or_insert_with_key(|key| {
-                tokio::spawn(
-                    ended.clone().run_until_cancelled_owned(maintain(state_dir.clone(), key.clone())),
-                )
-            });
-        }
-    }
+pub fn start(host: &Scope) {
+    host.for_each::<Attachment>(|scope| {
+        scope.spawn(&table::CONTINUITY, |scope| Continuity(scope, trail::Trail::default()))
+    });
 }
 
-async fn maintain(state_dir: PathBuf, (operation, name): (String, String)) {
-    let (mut trail, mut last_logged) = (trail::Trail::default(), String::new());
-    while let Some(record) = records::load::<Attachment>(&state_dir, &operation, &name).transpose() {
-        let round = async {
-            let record = record?;
-            let node = required(&record.request.node, "node")?;
-            if record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot)) {
-                return trail.advance(&state_dir, &operation, &record).await;
-            }
-            attach::after_restart(&state_dir, &operation, &record).await
-        };
-        let problem = round.await.err().map(|error| error.to_string()).unwrap_or_default();
-        if problem != last_logged && !problem.is_empty() {
-            tracing::warn!(operation, node = name, reason = problem, "could not maintain the subscriptions");
+struct Continuity(Scope, trail::Trail);
+
+#[async_trait]
+impl Task for Continuity {
+    async fn round(&mut self) -> Result<()> {
+        let Continuity(scope, trail) = self;
+        let Some(record) = scope.load::<Attachment>()? else { return Ok(()) };
+        let node = required(&record.request.node, "node")?;
+        if record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot)) {
+            return trail.advance(&scope.config.state_dir, &scope.operation, &record).await;
         }
-        last_logged = problem;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        attach::after_restart(&scope.config.state_dir, &scope.operation, &record).await
     }
 }

@@ -17,9 +17,9 @@ use super::{Attachment, commits};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::pg::ddl::{self, Installed};
+use crate::pg::lease::lease_any;
 use crate::pg::sql::{self, Session, ident};
 use crate::state::records::{self, Record};
-use crate::validate::sessions::lease_any;
 
 /// An interval counts as a gap after this many failures to read it from servers that respond.
 const MAX_FAILURES: u8 = 10;

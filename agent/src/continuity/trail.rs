@@ -13,8 +13,8 @@ use super::publisher::Publisher;
 use super::{Attachment, skips};
 use crate::error::{Result, WithContext, required};
 use crate::fence::pause_window;
+use crate::pg::lease::lease_any;
 use crate::pg::sql;
-use crate::validate::sessions::lease_any;
 
 /// Interval between two checks for skipped transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

@@ -26,15 +26,6 @@ pub(crate) mod wave;
 mod wave_table;
 
 pub use self::meter::MaxRate;
-use crate::error::{Code, StepError};
 
 /// The limit for the schema of one database, which is sent as one message.
 pub(crate) const MAX_SCHEMA_BYTES: usize = 512 << 20;
-
-/// Whether a process, a connection or a lock has failed, rather than the work itself.
-pub(crate) fn is_transient(error: &StepError) -> bool {
-    let codes =
-        [Code::CopyInterrupted, Code::PeerAgentUnreachable, Code::ServerDown, Code::StatementInterrupted];
-    codes.into_iter().any(|code| error.is(code))
-        || ["08", "40", "53300", "57"].iter().any(|class| error.sqlstate.starts_with(class))
-}

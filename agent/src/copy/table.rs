@@ -10,9 +10,9 @@ use pgleap_proto::traffic::{CopySnapshot, PieceRequest, SourceTable};
 use tokio::sync::Semaphore;
 
 use super::meter::{Line, Meter};
+use super::reader;
 use super::source::Source;
 use super::target::{Target, failure};
-use super::{is_transient, reader};
 use crate::error::{Code, Result, StepError};
 use crate::pg::sql::{ident, literal};
 
@@ -123,7 +123,7 @@ impl<'a> Table<'a> {
         for _ in 1..MAX_ATTEMPTS {
             match attempt().await {
                 Err(error)
-                    if is_transient(&error)
+                    if error.is_transient()
                         && !error.is(Code::PeerAgentUnreachable)
                         && !error.is(Code::ServerDown) =>
                 {

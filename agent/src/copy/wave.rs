@@ -14,7 +14,7 @@ use super::meter::Meter;
 use super::source::Source;
 use super::table::{Loader, Table};
 use super::target::Target;
-use super::{is_transient, reader, wave_table};
+use super::{reader, wave_table};
 use crate::context::Context;
 use crate::error::{Code, Result, StepError, required};
 use crate::wait::Wait;
@@ -136,7 +136,7 @@ impl Wave<'_> {
         match self.target.execute(row.get(3)).await {
             Ok(()) => Ok(None),
             // After a crash or a full disk, the rows are still valid.
-            Err(error) if is_transient(&error) || error.sqlstate.starts_with("53") => Err(error),
+            Err(error) if error.is_transient() || error.sqlstate.starts_with("53") => Err(error),
             Err(error) => Ok(Some((row.get(0), error.context(table)))),
         }
     }
@@ -145,7 +145,7 @@ impl Wave<'_> {
     async fn postpone(&self, relation: u32, error: StepError) -> Result<Option<StepError>> {
         self.target.query("SELECT {copy}.postpone($1)", &[&relation]).await?;
         self.cx.report.log("pgleap", format!("postponed {}", error.message));
-        Ok(Some(error).filter(|error| !error.has_sqlstate(&reader::CHANGED) && !is_transient(error)))
+        Ok(Some(error).filter(|error| !error.has_sqlstate(&reader::CHANGED) && !error.is_transient()))
     }
 
     async fn standby(&self) -> Result<Source> {

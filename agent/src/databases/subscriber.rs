@@ -11,7 +11,7 @@ use crate::copy::schema;
 use crate::deletions::{Evidence, Statement};
 use crate::error::{Result, WithContext, required};
 use crate::globals::Problem;
-use crate::monitor::{self, resync};
+use crate::monitor::{self, tasks::resync};
 use crate::pg::sql::{self, Session, ident, literal};
 use crate::pg::{ddl, labels, slots, subscriptions};
 use crate::resync::{Resync, gap};

@@ -1,6 +1,7 @@
 //! The error type of steps and requests, and the redaction of all text that leaves the host.
 
 pub mod redact;
+pub mod retry;
 pub mod values;
 
 use std::error::Error;
@@ -23,7 +24,7 @@ pub struct StepError {
     pub diagnostic: Diagnostic,
     /// Log lines, control data, or the last output of a program.
     pub evidence: Vec<String>,
-    /// Whether the only cause is a time limit, so that another attempt may succeed.
+    /// Whether the only cause is a time limit or a race, so that another attempt may succeed.
     pub timed_out: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Describes a change of the publisher that the subscriber does not have.
 
-use pgleap_proto::traffic::LeftDdl;
+use pgleap_proto::traffic::Condition;
 
 use super::state::{Key, Property};
 use super::statements::granted;
@@ -69,15 +69,8 @@ impl Problem {
     }
 
     /// As the monitor reports it. It has no id, because it has no row in the table `ddl`.
-    pub(crate) fn into_left_ddl(self, database: &str) -> LeftDdl {
-        LeftDdl {
-            database: database.to_owned(),
-            tag: self.tag.to_owned(),
-            object: self.object,
-            reason: self.reason,
-            only_told: !self.blocks,
-            ..LeftDdl::default()
-        }
+    pub(crate) fn into_condition(self, database: &str) -> Condition {
+        Condition::of_command(database, self.tag, self.object, self.reason, self.blocks)
     }
 }
 

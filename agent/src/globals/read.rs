@@ -7,10 +7,10 @@ use tokio_postgres::types::Json;
 
 use super::state::{Key, Property, Snapshot, Value};
 use crate::error::{Result, WithContext};
+use crate::pg::lease::lease_any;
 use crate::pg::setting_syntax;
 use crate::pg::sql::{self, Session};
 use crate::upgrade::altered_settings::translated;
-use crate::validate::sessions::lease_any;
 
 /// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
 /// A statement waits only briefly for a lock or a standby, because it is retried.

@@ -32,12 +32,12 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::traffic::{Balancer, CopyFacts, Neighbors, Pooler, Side};
 
+use crate::balancer;
 use crate::config::AgentConfig;
 use crate::copy::conversion;
 use crate::error::{Code, Diagnostic, Result, WithCode, WithContext};
 use crate::fence;
 use crate::host::mounts;
-use crate::monitor::reads::balancer;
 use crate::pg::{control, hba, neighbors, sql};
 use crate::pooler::{self, Ends, SessionPools};
 use crate::wait::Wait;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::primaries::STALE_US;
 use super::reads::bounds::Bounds;
 use super::sampler::Sample;
+use crate::balancer::Fitness;
 
 /// A health endpoint, as in Patroni's REST API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,37 +39,7 @@ impl HealthCheck {
     }
 }
 
-/// How suitable a node of the write owner is for reads if no node passes its check, best first. It reaches the
-/// balancer's agent through HAProxy, as the reason phrase of status 503.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fitness {
-    /// A primary that accepts clients.
-    Primary,
-    /// Its lag or its whole state is unknown.
-    Unverified,
-    /// Its lag exceeds a bound.
-    Lagging,
-    /// It is down or fenced.
-    Unfit,
-}
-
 impl Fitness {
-    /// The reason phrase. Agents of other versions read it, so it must not change.
-    pub fn phrase(self) -> &'static str {
-        match self {
-            Fitness::Primary => "Primary",
-            Fitness::Unverified => "Service Unavailable",
-            Fitness::Lagging => "Lagging",
-            Fitness::Unfit => "Unfit",
-        }
-    }
-
-    /// Parses a reason phrase.
-    pub fn of_phrase(phrase: &str) -> Fitness {
-        let known = [Fitness::Primary, Fitness::Lagging, Fitness::Unfit];
-        known.into_iter().find(|fitness| fitness.phrase() == phrase).unwrap_or(Fitness::Unverified)
-    }
-
     /// Of a node that has failed its check for reads.
     fn of_failed(sample: &Sample) -> Fitness {
         match (&sample.server, sample.fenced) {

@@ -14,7 +14,7 @@ use pgleap_proto::side::Side;
 use tokio::time::Instant;
 
 use super::in_flight::InFlight;
-use crate::error::{Result, StepError, WithContext};
+use crate::error::{Code, Result, StepError, WithContext};
 use crate::globals::{self, legacy};
 use crate::pg::shared;
 use crate::pg::sql::{self, Session};
@@ -30,17 +30,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// roles a check is slow, and the server has other work.
 const BACKOFF_FACTOR: u32 = 50;
 
-/// The state in which the agent found a primary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PrimaryState {
-    /// The primary accepts writes, and its marker rows were written as far as possible.
-    Writing,
-    /// The primary is fenced, so it is the subscriber.
-    Fenced,
-    /// The node is in recovery.
-    Standby,
-}
-
 /// The sessions for the heartbeat of one primary.
 #[derive(Default)]
 pub struct HeartbeatWriter {
@@ -51,34 +40,31 @@ pub struct HeartbeatWriter {
 }
 
 impl HeartbeatWriter {
-    /// Writes one heartbeat in every database concurrently, if the primary accepts writes. After an error
-    /// nothing was written.
+    /// Writes one heartbeat in every database concurrently, if the primary accepts writes. The inner error is that of one database.
     pub(super) async fn beat_if_writing(
         &mut self,
         node: &Node,
         tag: &str,
         side: Side,
         databases: &[String],
-    ) -> Result<PrimaryState> {
+    ) -> Result<Option<Result<()>>> {
         // Connects before it takes the lock, because connecting takes longer than a fence should wait.
         self.open(node, databases, CONNECT_WAIT).await;
         let any = databases.iter().find_map(|database| self.sessions.get(database));
         let any = any.ok_or_else(|| {
-            StepError::unspecified(format!("could not connect to any database of node {}", node.name))
+            StepError::new(
+                Code::ServerDown,
+                format!("could not connect to any database of node {}", node.name),
+            )
         })?;
         if sql::in_recovery(any).await? {
-            return Ok(PrimaryState::Standby);
+            return Ok(None);
         }
         let Some(_may) = crate::switchover::may_write(node, any).await? else {
-            return Ok(PrimaryState::Fenced);
+            return Ok(None);
         };
         self.share(tag, side, databases).await;
-        for result in self.write(node, tag, side, databases).await {
-            if let Err(error) = result {
-                tracing::warn!(node = node.name, reason = %error, "could not write a heartbeat");
-            }
-        }
-        Ok(PrimaryState::Writing)
+        Ok(Some(self.write(node, tag, side, databases).await.into_iter().collect()))
     }
 
     /// Writes this cluster's marker row in every database concurrently, whatever state the primary is in.

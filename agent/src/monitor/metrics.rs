@@ -5,7 +5,8 @@ use std::time::UNIX_EPOCH;
 use pgleap_common::metrics::Page;
 use pgleap_common::tls::TlsIdentity;
 
-use super::nodes::{MonitoredNode, NodeMonitors};
+use super::node::MonitoredNode;
+use super::nodes::NodeMonitors;
 use super::primaries::STALE_US;
 use crate::host::clock::now_us;
 use crate::wal_guard::WalGuards;

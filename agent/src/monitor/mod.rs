@@ -2,50 +2,33 @@
 //! slots, fences a promoted standby, and maintains the share of reads.
 //!
 //! ```text
-//! step keep_traffic ──▶ traffic/OP/NODE.json ──▶ nodes ─┬▶ primaries: which cluster accepts writes
-//!                                                       ├▶ apply: state of the subscriber's apply workers
-//!                                                       ├▶ sampler ▶ lag ▶ health ▶ http, agent_check, Observe
-//!                                                       ├▶ heartbeat, or idle slots, of a primary
-//!                                                       ├▶ globals: replicates roles and settings
-//!                                                       ├▶ counters: keeps transaction IDs and OIDs ahead
-//!                                                       ├▶ guard: fences a standby that was promoted
-//!                                                       └▶ stale_slots: drops the slots of a former primary
-//! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ nodes ▶ balancer ▶ weights ▶ HAProxy
+//! step keep_traffic ──▶ traffic/OP/NODE.json ──▶ nodes ──▶ tasks ▶ sampler ▶ lag ▶ health ▶ http, agent_check, Observe
+//! step stage_balancer, RouteReads ──▶ balancers/OP/NAME.json ──▶ balancer ▶ weights ▶ HAProxy
 //! ```
 //!
 //! The agent never decides who accepts writes. The coordinator sets and lifts the fences of the primaries,
 //! and these show the writer.
 
-mod counters;
-mod ddl_upkeep;
-mod fences;
-mod gaps;
-mod globals;
-pub(crate) mod guard;
-mod handover;
 mod health;
 pub mod heartbeat;
 mod in_flight;
 mod lag;
-mod left_ddl;
 mod markers;
 mod metrics;
+mod node;
 mod nodes;
-mod own_slots;
 mod primaries;
 pub mod reads;
-pub mod resync;
 mod sampler;
-mod schema_copies;
-pub(crate) mod stale_slots;
+pub mod tasks;
 mod throughput;
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use pgleap_common::statements::ddl::{HANDOVER, MIGRATION};
 use pgleap_common::tls::TlsIdentity;
+use pgleap_proto::agent::{DdlReply, NodeDdlRequest, TasksReply, TasksRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
@@ -59,7 +42,9 @@ use crate::config::AgentConfig;
 use crate::error::{Code, Result, StepError};
 use crate::host::clock;
 use crate::pg::history;
+use crate::state::events;
 use crate::state::fencing_tokens::FencingToken;
+use crate::task::{Scope, lock};
 use crate::validate::record;
 
 use crate::wal_guard::WalGuards;
@@ -68,8 +53,8 @@ use primaries::STALE_US;
 use sampler::{Sample, Sampler};
 
 /// The agent's work between switchovers.
-#[derive(Debug)]
 pub struct Monitor {
+    pub(crate) host: Scope,
     config: Arc<AgentConfig>,
     monitors: Arc<NodeMonitors>,
     wal: Arc<WalGuards>,
@@ -90,8 +75,14 @@ impl Monitor {
     /// when this value is dropped.
     pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> std::result::Result<Arc<Monitor>, NoPort> {
         let ended = CancellationToken::new();
-        let monitors = NodeMonitors::new(config.clone(), tls.clone());
-        let wal = WalGuards::new(config.clone());
+        let guard = ended.clone().drop_guard();
+        let host = Scope::host(config.clone(), ended.clone());
+        let monitors = NodeMonitors::start(&host, tls.clone());
+        let nodes = monitors.clone();
+        let local_writes = move |operation: &str, node: &str| {
+            nodes.node(operation, node).map(|node| node.last_local_rows()).unwrap_or_default()
+        };
+        let wal = WalGuards::start(&host, Box::new(local_writes));
         if let Some(address) = config.health_listen {
             let (nodes, wal) = (monitors.clone(), wal.clone());
             let metrics = move || metrics::page(&tls, &nodes, &wal);
@@ -100,15 +91,31 @@ impl Monitor {
         if let Some(address) = config.agent_check_listen {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
-        tokio::spawn(monitors.clone().run(ended.clone()));
-        fences::spawn(&config, &ended);
-        let nodes = monitors.clone();
-        let local_writes = move |operation: &str, node: &str| {
-            nodes.node(operation, node).map(|node| node.last_local_rows()).unwrap_or_default()
-        };
-        tokio::spawn(wal.clone().run(local_writes, ended.clone()));
-        tokio::spawn(crate::continuity::run(config.state_dir.clone(), ended.clone()));
-        Ok(Arc::new(Monitor { config, monitors, wal, _ended: ended.drop_guard() }))
+        tasks::fences::start(&host);
+        crate::balancer::start(&host);
+        crate::continuity::start(&host);
+        Ok(Arc::new(Monitor { host, config, monitors, wal, _ended: guard }))
+    }
+
+    pub(crate) fn report(
+        &self,
+        TasksRequest { operation, early, recorded }: TasksRequest,
+    ) -> Result<TasksReply> {
+        lock(&self.monitors.early).insert(operation.clone(), early);
+        let events = events::collect(&self.config.state_dir, &operation, &recorded)?;
+        Ok(TasksReply { tasks: self.host.states(&operation), events })
+    }
+
+    pub(crate) async fn resolve_ddl(&self, request: NodeDdlRequest) -> Result<DdlReply> {
+        let reply = crate::resync::manual::run(&request).await?;
+        // The operator's next command may be a switchover.
+        let own = request.cluster.zip(request.node);
+        if let Some(monitored) =
+            own.and_then(|(cluster, node)| self.monitors.node(&cluster.operation, &node.name))
+        {
+            tasks::ddl::list(monitored).await?;
+        }
+        Ok(reply)
     }
 
     pub(crate) async fn route(
@@ -118,7 +125,7 @@ impl Monitor {
     ) -> Result<RouteReadsReply> {
         let balancer = crate::error::required(&request.balancer, "balancer")?;
         let writer = Side::of_message(request.writer);
-        reads::balancer::route(&self.config.state_dir, &token.operation, balancer, request.percent, writer)
+        crate::balancer::route(&self.config.state_dir, &token.operation, balancer, request.percent, writer)
             .await
     }
 
@@ -168,20 +175,18 @@ impl Monitor {
                 reply
             }
         };
-        reply.ddl.extend(
-            monitored
-                .iter()
-                .flat_map(|monitored| monitored.left_ddl())
-                .filter(|left| left.tag == HANDOVER || left.tag == MIGRATION),
-        );
         // A primary that accepts writes has no such rows, whatever was known before.
         if let Some(monitored) = monitored.filter(|_| reply.fenced) {
             reply.strays = monitored.local_rows(&reply.confirmed);
             if request.read_ddl {
-                left_ddl::read(&monitored).await?;
+                tasks::ddl::list(monitored.clone()).await?;
+            } else if monitored.conditions().iter().any(|one| one.is(Code::TableResyncFailed)) {
+                // The operator may have repeated it a moment ago. The task reports an error.
+                let _ = tasks::ddl::list(monitored.clone()).await;
             }
-            reply.ddl = monitored.left_ddl();
-            own_slots::report(&monitored, &mut reply);
+            reply.conditions = monitored.conditions();
+            reply.ddl = reply.conditions.iter().map(|one| one.released(&monitored.cluster.tag)).collect();
+            tasks::own_slots::report(&monitored, &mut reply);
         }
         reply.adopts_failovers = true;
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);

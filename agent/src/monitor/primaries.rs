@@ -8,14 +8,15 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{LeadershipReply, LeadershipRequest};
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{Cluster, Leader};
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 use tonic::transport::Channel;
 
 use super::in_flight::InFlight;
@@ -24,11 +25,10 @@ use crate::config::AgentConfig;
 use crate::error::{Result, StepError};
 use crate::host::clock::now_us;
 use crate::peer_client;
+use crate::task::{Scope, Task, table};
 
 /// An observation that is older than this counts as missing.
 pub const STALE_US: i64 = 3_000_000;
-/// Interval between two polls of both primaries. Each poll costs the primary a check of its fence.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one poll, including the time to connect.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one primary's reply waits for the other's. Recording them together avoids a moment after a
@@ -160,6 +160,7 @@ impl Knowledge {
 }
 
 /// Polls one primary's agent.
+#[derive(Clone)]
 struct Poller {
     leader: Leader,
     tls: TlsIdentity,
@@ -227,6 +228,32 @@ fn record_replies(known: &Mutex<Knowledge>, replies: Vec<(Side, Polled)>) -> Vec
     idle
 }
 
+/// The lag of each node says why a poll has failed.
+struct Polling {
+    known: Arc<Mutex<Knowledge>>,
+    idle: Vec<(Side, Poller)>,
+    polls: InFlight<Side, Polled>,
+    started: Instant,
+}
+
+#[async_trait]
+impl Task for Polling {
+    async fn round(&mut self) -> Result<()> {
+        let Polling { known, idle, polls, started } = self;
+        *started = Instant::now();
+        idle.extend(record_replies(known, polls.finished(Duration::ZERO).await));
+        for (side, mut poller) in std::mem::take(idle) {
+            polls.start(side, async move { (poller.poll().await, poller) });
+        }
+        idle.extend(record_replies(known, polls.finished(REPLY_WAIT).await));
+        Ok(())
+    }
+
+    fn next(&self, period: Duration) -> Option<Duration> {
+        Some(period.saturating_sub(self.started.elapsed()))
+    }
+}
+
 /// What is known of both primaries of an operation. A task keeps it up to date until this value is dropped.
 #[derive(Debug)]
 pub struct Primaries {
@@ -236,29 +263,20 @@ pub struct Primaries {
 
 impl Primaries {
     /// Starts the task that polls both primaries.
-    pub fn poll(cluster: &Cluster, config: &AgentConfig, tls: &TlsIdentity) -> Primaries {
-        let poller = |leader: &Option<Leader>| Poller::new(leader.clone().unwrap_or_default(), config, tls);
-        let mut idle =
-            vec![(Side::Old, poller(&cluster.old_leader)), (Side::New, poller(&cluster.new_leader))];
+    pub fn poll(cluster: &Cluster, host: &Scope, tls: &TlsIdentity) -> Primaries {
+        let poller =
+            |leader: &Option<Leader>| Poller::new(leader.clone().unwrap_or_default(), &host.config, tls);
+        let idle = vec![(Side::Old, poller(&cluster.old_leader)), (Side::New, poller(&cluster.new_leader))];
         let known: Arc<Mutex<Knowledge>> = Arc::default();
         let shared = known.clone();
-        let polling = CancellationToken::new();
-        let ended = polling.clone();
-        let task = async move {
-            let mut ticks = interval(POLL_INTERVAL);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            let mut polls: InFlight<Side, Polled> = InFlight::default();
-            loop {
-                ticks.tick().await;
-                idle.extend(record_replies(&shared, polls.finished(Duration::ZERO).await));
-                for (side, mut poller) in std::mem::take(&mut idle) {
-                    polls.start(side, async move { (poller.poll().await, poller) });
-                }
-                idle.extend(record_replies(&shared, polls.finished(REPLY_WAIT).await));
-            }
-        };
-        tokio::spawn(async move { ended.run_until_cancelled(task).await });
-        Primaries { known, _polling: polling.drop_guard() }
+        let (scope, guard) = host.child(&cluster.operation, "", None);
+        scope.spawn(&table::WRITE_OWNER, move |_| Polling {
+            known: shared.clone(),
+            idle: idle.clone(),
+            polls: InFlight::default(),
+            started: Instant::now(),
+        });
+        Primaries { known, _polling: guard }
     }
 
     /// Converts a time of the cluster's clock to this agent's clock. `None` while the cluster's clock is

@@ -1,19 +1,19 @@
 //! Runs [`crate::throughput`] for each primary: from the step `catch_up` on, and then from the node's own record.
 
 use std::collections::HashMap;
-use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use pgleap_common::tls::TlsIdentity;
-use pgleap_proto::step::{KeepTraffic, Validate};
+use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::ApplyRate;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::DropGuard;
 
-use super::resync::replication;
+use super::node::MonitoredNode;
+use super::tasks::resync::replication;
 use crate::state::records::{self, CatchingUp};
+use crate::task::Scope;
 use crate::throughput::{self, Replication};
-use pgleap_proto::side::Side;
 
 /// Operation and node.
 type Key = (String, String);
@@ -22,7 +22,7 @@ type Key = (String, String);
 struct Task {
     params: Validate,
     rates: watch::Receiver<Vec<ApplyRate>>,
-    _handle: AbortOnDropHandle<()>,
+    _guard: DropGuard,
 }
 
 #[derive(Debug, Default)]
@@ -32,15 +32,17 @@ impl Tasks {
     /// Starts and stops tasks to match these monitored nodes, and the records of those that are catching up.
     pub fn update<'a>(
         &self,
-        state_dir: &Path,
+        host: &Scope,
         tls: &TlsIdentity,
-        monitored: impl Iterator<Item = (&'a Key, &'a (Side, KeepTraffic))>,
+        monitored: impl Iterator<Item = (&'a Key, &'a MonitoredNode)>,
     ) {
         let mut wanted = HashMap::new();
-        for (key, (side, record)) in monitored.filter(|(_, (_, record))| record.leader) {
-            wanted.extend(record.cluster.as_ref().map(|cluster| {
-                (key.clone(), Validate { node: record.node.clone(), ..replication(cluster, *side) })
-            }));
+        let state_dir = &host.config.state_dir;
+        for (key, one) in monitored.filter(|(_, one)| one.record.leader) {
+            wanted.insert(
+                key.clone(),
+                Validate { node: Some(one.node.clone()), ..replication(&one.cluster, one.side) },
+            );
         }
         for key in records::list::<CatchingUp>(state_dir) {
             if !wanted.contains_key(&key)
@@ -52,7 +54,7 @@ impl Tasks {
         let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         tasks.retain(|key, task| wanted.get(key).is_some_and(|params| is_same(params, &task.params)));
         for (key, params) in wanted {
-            tasks.entry(key).or_insert_with_key(|(operation, _)| {
+            tasks.entry(key).or_insert_with_key(|(operation, node)| {
                 let (sender, rates) = watch::channel(Vec::new());
                 let replication = Replication {
                     state_dir: state_dir.to_owned(),
@@ -60,11 +62,9 @@ impl Tasks {
                     tls: tls.clone(),
                     params: params.clone(),
                 };
-                Task {
-                    params,
-                    rates,
-                    _handle: AbortOnDropHandle::new(tokio::spawn(throughput::run(replication, sender))),
-                }
+                let (scope, guard) = host.child(operation, node, None);
+                throughput::start(&scope, replication, sender);
+                Task { params, rates, _guard: guard }
             });
         }
     }

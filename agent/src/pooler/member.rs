@@ -1,9 +1,8 @@
 //! Poolers that belong to a member of the old cluster. A load balancer chooses among them by that member's role, so each
 //! leads to a new node with the same role. Only a switchover moves them between the clusters.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -11,7 +10,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Member, Pooler};
 use serde_json::Value;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::driver::{Ends, of};
 use super::{Key, Poolers, restart};
@@ -19,17 +18,16 @@ use crate::config::AgentConfig;
 use crate::context::Context;
 use crate::error::{Code, Result, StepError};
 use crate::patroni;
+use crate::state::events;
 use crate::state::records::{self, Record};
+use crate::task::{Scope, table};
 
-/// Shorter than the time that a load balancer needs to mark a server up.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longer than the time that it needs to stop sending writers to a former leader.
+/// Longer than the time that a load balancer needs to stop sending writers to a former leader.
 pub const FALL_TIME: Duration = Duration::from_secs(15);
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps a step from changing the files during a move.
 pub(super) static MOVING: Mutex<()> = Mutex::const_new(());
-static FAILURES: std::sync::Mutex<BTreeMap<Key, String>> = std::sync::Mutex::new(BTreeMap::new());
 
 impl Record for Pooler {
     const DIRECTORY: &'static str = "member-poolers";
@@ -103,28 +101,22 @@ async fn new_status(config: &AgentConfig, node: &Node, old: &Node) -> Value {
 }
 
 /// Follows the failovers of both clusters, also while no coordinator runs.
-pub(super) async fn follow(poolers: Weak<Poolers>) {
-    loop {
-        sleep(POLL_INTERVAL).await;
-        let Some(poolers) = poolers.upgrade() else { return };
-        let keys = records::list::<Pooler>(&poolers.config.state_dir);
-        let results = join_all(keys.iter().map(|key| round(&poolers, key.clone()))).await;
-        let pauses = (Key::default(), restart::end_abandoned_pauses(&poolers.config).await);
-        let failed = keys.into_iter().zip(results).chain([pauses]);
-        let failed =
-            BTreeMap::from_iter(failed.filter_map(|(key, result)| Some((key, result.err()?.to_string()))));
-        let mut known = FAILURES.lock().unwrap_or_else(PoisonError::into_inner);
-        for (_, reason) in failed.iter().filter(|(key, reason)| known.get(key) != Some(reason)) {
-            tracing::warn!(reason, "could not point a member's pooler to the node with its role");
-        }
-        *known = failed;
-    }
+pub(super) fn start(host: &Scope, poolers: Weak<Poolers>) {
+    host.repeat(
+        &table::RESTART_PAUSES,
+        |scope| async move { restart::end_abandoned_pauses(&scope.config).await },
+    );
+    host.for_each::<Pooler>(move |scope| {
+        let poolers = poolers.clone();
+        scope.repeat(&table::MEMBER_POOLER, move |scope| {
+            round(poolers.clone(), (scope.operation, scope.name))
+        });
+    });
 }
 
 /// Fails if the pooler could not follow the roles in the last round.
-pub fn check(operation: &str, pooler: &Pooler) -> Result<()> {
-    let failures = FAILURES.lock().unwrap_or_else(PoisonError::into_inner);
-    failures.get(&(operation.to_owned(), pooler.name.clone())).map_or(Ok(()), |reason| {
+pub fn check(host: &Scope, operation: &str, pooler: &Pooler) -> Result<()> {
+    host.failure(&table::MEMBER_POOLER, operation, &pooler.name).map_or(Ok(()), |reason| {
         Err(StepError::new(
             Code::ClientPathBroken,
             format!("pooler {} does not follow failovers: {reason}", pooler.name),
@@ -133,7 +125,8 @@ pub fn check(operation: &str, pooler: &Pooler) -> Result<()> {
     })
 }
 
-async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
+async fn round(poolers: Weak<Poolers>, key: Key) -> Result<()> {
+    let Some(poolers) = poolers.upgrade() else { return Ok(()) };
     let config = &poolers.config;
     let load = || records::load::<Pooler>(&config.state_dir, &key.0, &key.1);
     let Some(pooler) = load()? else { return Ok(()) };
@@ -151,8 +144,9 @@ async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
         slot.lock().await.writers_until = Some(Instant::now() + FALL_TIME);
     }
     let has_writers = slot.lock().await.writers_until > Some(Instant::now());
-    let node = target(member, has_writers, &new)
-        .ok_or_else(|| StepError::unspecified("no Patroni of the new cluster reports a running primary"))?;
+    let node = target(member, has_writers, &new).ok_or_else(|| {
+        StepError::new(Code::ServerDown, "no Patroni of the new cluster reports a running primary")
+    })?;
     let ends = Ends::between(node, node);
     if !driver.is_configured_for(&ends)? && slot.lock().await.is_loaded {
         return Ok(());
@@ -170,7 +164,7 @@ async fn round(poolers: &Arc<Poolers>, key: Key) -> Result<()> {
     let resumed = driver.resume(&ends, &[]).await;
     slot.restore_at = Some(poolers.settle(key.clone(), pooler.clone()));
     resumed?;
-    tracing::info!(operation = key.0, pooler = key.1, node = node.name, "followed a change of roles");
+    events::record(&config.state_dir, &key.0, format!("pointed pooler {} to node {}", key.1, node.name));
     Ok(())
 }
 

@@ -128,7 +128,8 @@ struct Ready {
 
 impl Poolers {
     /// Starts without armed poolers. Takes over the pauses that an earlier agent has not ended.
-    pub fn new(config: Arc<AgentConfig>, tls: TlsIdentity) -> Arc<Poolers> {
+    pub fn new(host: &crate::task::Scope, tls: TlsIdentity) -> Arc<Poolers> {
+        let config = host.config.clone();
         let lease = PauseLease::all(&config.state_dir);
         let poolers = Arc::new_cyclic(|own| Poolers {
             config,
@@ -144,7 +145,7 @@ impl Poolers {
             let kind = saved.definition.map(pooler::Kind::Pgbouncer);
             poolers.settle((saved.operation, saved.pooler.clone()), Pooler { name: saved.pooler, kind });
         }
-        tokio::spawn(member::follow(poolers.own.clone()));
+        member::start(host, poolers.own.clone());
         poolers
     }
 

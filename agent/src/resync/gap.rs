@@ -75,6 +75,7 @@ impl Resync<'_> {
         if (has_checked || !checks_ddl)
             && let Some(tables) = tasks.select::<Option<Vec<String>>>("close_gap()", &[]).await?
         {
+            self.record(database, &format!("repaired a gap in replication: {}", summary(&tables)));
             return Ok(Repair::Closed(tables));
         }
         let failing = workers.iter().find(|state| state.database == database && !state.table.is_empty());
@@ -150,6 +151,17 @@ impl Resync<'_> {
             failed = self.keep_copying() => failed,
             failed = self.keep_comparing() => failed,
         }
+    }
+
+    /// Whether the agent has a statement to run beside replication. An apply worker that needs its result fails until then.
+    pub async fn has_deferred_ddl(&self) -> Result<bool> {
+        let sql = "SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND tag <> 'ALTER SYSTEM'";
+        for tasks in self.connect().await? {
+            if !tasks.query(sql, &[]).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Waits until a database has an open gap.

@@ -18,10 +18,10 @@ use tokio_postgres::error::SqlState;
 use super::Resync;
 use super::tasks::Task;
 use crate::copy::meter::{Amount, Meter};
+use crate::copy::reader;
 use crate::copy::source::Source;
 use crate::copy::table::{self, Loader, Piece, Table, Transaction};
 use crate::copy::target::Target;
-use crate::copy::{is_transient, reader};
 use crate::error::{Code, Result, StepError, required};
 use crate::pg::sql::literal;
 
@@ -95,7 +95,8 @@ impl Resync<'_> {
         tokio::spawn(async move {
             let error = Box::pin(load.run()).await.err();
             if let Some(error) = &error {
-                tracing::warn!(table = load.task.table, reason = %error, "could not load a table");
+                let event = format!("could not load table {}: {}", load.task.table, error.message);
+                crate::state::events::record(&load.state_dir, &load.operation, event);
             }
             let error = error.map(|error| (load.task.table.clone(), error));
             let mut loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,7 +134,7 @@ impl Load {
             control.query("SELECT {schema}.end_load($1, $2)", &[token, &Lsn(loaded?.lsn).to_string()]).await
         };
         let Err(error) = outcome.await else { return Ok(()) };
-        let is_interruption = is_transient(&error)
+        let is_interruption = error.is_transient()
             || [reader::CHANGED, SqlState::LOCK_NOT_AVAILABLE].iter().any(|state| error.has_sqlstate(state));
         let reason = (!is_interruption).then_some(&error.message);
         self.target().query("SELECT {schema}.abort_load($1, $2)", &[token, &reason]).await?;

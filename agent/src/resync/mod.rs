@@ -4,6 +4,7 @@
 
 pub mod gap;
 mod load;
+pub mod manual;
 pub mod publisher;
 mod release;
 mod tasks;
@@ -19,8 +20,10 @@ use serde::Deserialize;
 
 use self::tasks::{Action, Task, Tasks};
 use crate::error::redact::redacted;
+use crate::error::retry::Failures;
 use crate::error::{Code, Diagnostic, Result, StepError, WithContext, required};
 use crate::peer_client;
+use crate::state::events;
 use crate::validate::record::Progress;
 use crate::validate::request::Compare;
 use crate::validate::scope::Scope;
@@ -103,6 +106,23 @@ impl Resync<'_> {
         self.copy(&self.connect().await?, |_| true).await.map(drop)
     }
 
+    /// Makes the calls that are due, and starts the next load. Fails if the publisher has refused a call.
+    pub async fn advance(&self) -> Result<()> {
+        let mut result = Ok(());
+        for tasks in self.connect().await? {
+            result = result.and(self.round(&tasks).await?.1);
+        }
+        result
+    }
+
+    fn record(&self, database: &str, event: &str) {
+        events::record(
+            &self.compare.config.state_dir,
+            self.compare.operation,
+            format!("database \"{database}\": {event}"),
+        );
+    }
+
     /// Compares the tables that have been copied or rewritten.
     pub async fn compare_due(&self) -> Result<()> {
         let (databases, mut due) = (self.connect().await?, Vec::new());
@@ -123,10 +143,18 @@ impl Resync<'_> {
 
     /// Drives all tasks until the `wanted` ones are copied, and returns those.
     async fn copy(&self, databases: &[Tasks], wanted: impl Fn(&Task) -> bool) -> Result<Vec<Task>> {
+        let mut refusals = Failures::default();
         loop {
             let mut all = Vec::new();
             for tasks in databases {
-                all.extend(self.round(tasks).await?.into_iter().filter(&wanted));
+                let (due, called) = self.round(tasks).await?;
+                match called {
+                    Err(refusal) if !refusals.allow_retry(&refusal) && refusal.is_permanent() => {
+                        return Err(refusal);
+                    }
+                    _ => {}
+                }
+                all.extend(due.into_iter().filter(&wanted));
             }
             let copying: Vec<&Task> = all.iter().filter(|task| task.is_copying()).collect();
             let Some(first) = copying.first() else { return failures(&all).map_or(Ok(all), Err) };
@@ -139,8 +167,9 @@ impl Resync<'_> {
         }
     }
 
-    /// Makes the calls that are due in one database, and returns its tasks.
-    async fn round(&self, tasks: &Tasks) -> Result<Vec<Task>> {
+    /// Makes the calls that are due in one database, and returns its tasks and the publisher's last refusal.
+    async fn round(&self, tasks: &Tasks) -> Result<(Vec<Task>, Result<()>)> {
+        let mut called = Ok(());
         self.release(tasks, None).await?;
         let mut due = tasks.due().await?;
         for task in &mut due {
@@ -155,9 +184,14 @@ impl Resync<'_> {
             };
             let is_slot = matches!(call, Call::DropSlot(_));
             match self.call(tasks, call).await? {
-                Ok(_) => tasks.done(task, false).await?,
+                Ok(_) if is_slot => tasks.done(task, false).await?,
+                Ok(_) => {
+                    self.record(&task.database, &format!("began to resynchronize table {}", task.table));
+                    tasks.done(task, false).await?;
+                }
                 Err(refusal) => {
                     task.action = Action::Wait(refusal.to_string());
+                    called = Err(refusal);
                     // The next copy of that table would use the same slot.
                     if is_slot {
                         break;
@@ -165,7 +199,7 @@ impl Resync<'_> {
                 }
             }
         }
-        Ok(due)
+        Ok((due, called))
     }
 
     /// The inner error is the server's, such as a lock timeout. It may be transient.

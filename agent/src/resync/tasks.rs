@@ -45,6 +45,8 @@ pub(super) struct Tasks {
     /// Quoted.
     schema: String,
     pub database: String,
+    /// For error messages.
+    purpose: &'static str,
 }
 
 impl Tasks {
@@ -52,7 +54,16 @@ impl Tasks {
     pub async fn connect(node: &Node, database: &str, schema: &str) -> Result<Option<Tasks>> {
         let session = sql::connect(node, database).await?;
         let is_current = ddl::installed(&session, schema).await? == Installed::Current;
-        Ok(is_current.then(|| Tasks { session, schema: ident(schema), database: database.to_owned() }))
+        Ok(is_current.then(|| Tasks {
+            session,
+            schema: ident(schema),
+            database: database.to_owned(),
+            purpose: "resynchronize tables",
+        }))
+    }
+
+    pub fn for_purpose(self, purpose: &'static str) -> Tasks {
+        Tasks { purpose, ..self }
     }
 
     /// Starts the tasks for the tables of these outlines, which the publisher has sent.
@@ -134,6 +145,6 @@ impl Tasks {
     }
 
     fn context(&self) -> String {
-        format!("could not resynchronize tables in database \"{}\"", self.database)
+        format!("could not {} in database \"{}\"", self.purpose, self.database)
     }
 }

@@ -35,6 +35,7 @@ pub(super) struct AgentService {
     pub(super) callers: Callers,
     pub(super) definitions: Arc<definitions::Recent>,
     pub(super) tls: TlsIdentity,
+    pub(super) tasks: crate::task::Scope,
 }
 
 #[tonic::async_trait]
@@ -109,7 +110,7 @@ impl Agent for AgentService {
                 return driver.stats(&ends).await;
             }
             driver.check_client_path(&ends).await?;
-            crate::pooler::member::check(operation, pooler).map(|()| PoolerStatsReply::default())
+            crate::pooler::member::check(&self.tasks, operation, pooler).map(|()| PoolerStatsReply::default())
         };
         stats.await.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
@@ -132,6 +133,7 @@ impl Agent for AgentService {
                 let removals = [
                     readers::forget(state_dir, operation),
                     crate::state::records::forget::<crate::copy::meter::MaxRate>(state_dir, operation),
+                    crate::state::records::forget::<pgleap_proto::agent::AgentEvent>(state_dir, operation),
                     crate::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),

@@ -18,9 +18,9 @@ use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
 use crate::error::{Code, StepError, WithContext};
+use crate::pg::lease::{Lease, lease};
 use crate::pg::sql::{self, Session};
 use crate::pg::{large_objects, neighbors, shared, unlogged};
-use crate::validate::sessions::{Lease, lease};
 
 pub(super) struct HandoverService {
     pub(super) host: Arc<Host>,

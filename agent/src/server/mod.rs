@@ -23,6 +23,7 @@ mod peer;
 mod refusals;
 mod rows;
 mod startup;
+mod tasks;
 mod throughput;
 mod traffic;
 
@@ -37,6 +38,7 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::agent::agent_server::AgentServer;
 use pgleap_proto::agent::databases_server::DatabasesServer;
 use pgleap_proto::agent::peer_server::PeerServer;
+use pgleap_proto::agent::tasks_server::TasksServer;
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
 use pgleap_proto::traffic::copy_source_server::CopySourceServer;
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
@@ -137,7 +139,7 @@ impl Server {
         let traffic = TrafficServer::new(traffic::TrafficService {
             callers: callers.clone(),
             tokens,
-            poolers: Poolers::new(config.clone(), identity.clone()),
+            poolers: Poolers::new(&monitor.host, identity.clone()),
             sides: SwitchoverService::new(config.clone(), identity.clone(), memory),
             reads: monitor.clone(),
         })
@@ -147,10 +149,13 @@ impl Server {
         let throughput = ThroughputServer::new(throughput::ThroughputService {
             host: host.clone(),
             callers: callers.clone(),
-            monitor,
+            monitor: monitor.clone(),
         })
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let tasks =
+            TasksServer::new(tasks::TaskService { callers: callers.clone(), monitor: monitor.clone() });
         let service = agent::AgentService {
+            tasks: monitor.host.clone(),
             host: host.clone(),
             runner: runner.clone(),
             callers,
@@ -178,6 +183,7 @@ impl Server {
             .add_service(copy)
             .add_service(databases)
             .add_service(throughput)
+            .add_service(tasks)
             .add_service(peer);
         Ok(Server { router, listener, identity: identity.clone(), address, runner })
     }

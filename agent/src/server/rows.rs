@@ -13,8 +13,8 @@ use tonic::Status;
 use super::Host;
 use crate::error::{Diagnostic, StepError};
 use crate::globals::{publisher, user_mappings};
+use crate::pg::lease::lease;
 use crate::state::readers::{self, Offered};
-use crate::validate::sessions::lease;
 
 /// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
 /// then read every node.

@@ -57,10 +57,14 @@ pub(super) fn refused(error: TokenError) -> Status {
     error.diagnostic().into_status(code)
 }
 
-/// Converts a failure: `deadline_exceeded` if there was not enough time, otherwise `failed_precondition`. The
+/// Converts a failure: `deadline_exceeded` if another attempt may succeed, otherwise `failed_precondition`. The
 /// evidence follows below the message.
 fn failed(error: StepError) -> Status {
-    let code = if error.timed_out { Code::DeadlineExceeded } else { Code::FailedPrecondition };
+    let code = if error.timed_out || error.is_concurrent_ddl() {
+        Code::DeadlineExceeded
+    } else {
+        Code::FailedPrecondition
+    };
     error.into_status(code)
 }
 

@@ -1,5 +1,6 @@
 //! What the agent stores in its state directory.
 
+pub mod events;
 pub mod evidence;
 pub mod fencing_tokens;
 pub mod group;

@@ -129,11 +129,26 @@ pub fn remove<R: Record>(state_dir: &Path, operation: &str, name: &str) -> Resul
     Ok(())
 }
 
-/// Operation and name of every record.
+/// Operation and name of every record that can be listed.
 pub fn list<R: Record>(state_dir: &Path) -> Vec<(String, String)> {
-    let names = |directory: PathBuf| {
-        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
+    scan::<R>(state_dir).0
+}
+
+/// The same, with an error if a directory could not be read.
+pub fn scan<R: Record>(state_dir: &Path) -> (Vec<(String, String)>, Result<()>) {
+    let mut result = Ok(());
+    let mut names = |directory: PathBuf| match std::fs::read_dir(&directory)
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+    {
+        Ok(entries) => entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect(),
+        Err(error) if [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory].contains(&error.kind()) => {
+            Vec::new()
+        }
+        Err(error) => {
+            result =
+                Err(error).with_context(|| format!("could not read directory \"{}\"", directory.display()));
+            Vec::new()
+        }
     };
     let root = state_dir.join(R::DIRECTORY);
     let mut found = Vec::new();
@@ -145,7 +160,7 @@ pub fn list<R: Record>(state_dir: &Path) -> Vec<(String, String)> {
         }
     }
     found.sort();
-    found
+    (found, result)
 }
 
 #[cfg(test)]

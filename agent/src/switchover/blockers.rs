@@ -6,7 +6,7 @@ use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 use super::view::missing_field;
 use crate::error::values::statement;
 use crate::error::{Result, WithContext};
-use crate::validate::sessions;
+use crate::pg::lease;
 
 /// The reply contains at most this many characters of a statement.
 const MAX_QUERY_LENGTH: usize = 400;
@@ -15,7 +15,7 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     let node = request.node.ok_or_else(|| missing_field("node"))?;
     let context = || format!("could not list the open transactions on node {}", node.name);
     // The pause follows immediately, and a dedicated session would exit during it.
-    let session = sessions::lease_any(&node).await?;
+    let session = lease::lease_any(&node).await?;
     // A server process that the pooler uses without a transaction is between two statements of a session
     // pool. Its age is the time since its last change of state.
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \

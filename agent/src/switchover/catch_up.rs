@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::prepare::{Confirmed, Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
-use super::{Call, counters, globals, handover, own_subscriptions, quorum, sequences, slots};
+use super::{Call, counters, globals, handover, own_subscriptions, quorum, sequences, slots, tables};
 use crate::continuity::skips;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::ctl::{self, ServerState};
@@ -113,7 +113,14 @@ async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -
                 drop(polling);
                 let all_ran =
                     async { left_ddl.refuse(&target.view, database, !request.refuse_left_ddl).await };
-                return try_join(all_ran, writer.set(database, positions)).await;
+                let change = request.changes.iter().find(|change| change.database == *name);
+                let tables = tables::check_replicated(
+                    &target.view,
+                    database,
+                    change.map_or(&[], |change| &change.tables),
+                );
+                let set = writer.settle(&target.view, database, (&target.sequences, positions), change);
+                return try_join3(all_ran, tables, set).await;
             }
             if polling.is_none() {
                 polling = Some(turn.lock().await);

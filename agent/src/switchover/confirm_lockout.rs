@@ -36,7 +36,10 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
     check_slots_drained(source, Lsn(request.lsn), limit).await?;
     if request.refuse_unlogged_rows {
         let databases = source.sessions.0.iter().zip(&source.unlogged);
-        try_join_all(databases.map(|(database, unlogged)| unlogged.refuse_rows(database))).await?;
+        try_join_all(
+            databases.map(|(database, unlogged)| unlogged.refuse_rows(database, !fenced.changes.is_empty())),
+        )
+        .await?;
     }
     watch.lap("checked");
     let mut record = call.records.read(&call.token.operation)?.filter(|record| record.is_of(&call.token));

@@ -10,8 +10,8 @@ use super::view::missing_field;
 use crate::error::Result;
 use crate::fence::{self, Content};
 use crate::pg::ctl::{self, ServerState};
+use crate::pg::lease;
 use crate::pg::{control, sql};
-use crate::validate::sessions;
 
 /// Reads the state of the node. A node that is stopped, or accepts no connection, is reported as not
 /// running.
@@ -24,7 +24,7 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
         ServerState::Stopped => None,
         ServerState::Running { .. } => {
             // Every host polls once a second, and a new connection costs the primary more than the query.
-            if let Ok(lease) = sessions::lease(&node, "postgres").await
+            if let Ok(lease) = lease::lease(&node, "postgres").await
                 && let Ok(reply) = query_state(&node, &lease, reply).await
             {
                 lease.release();

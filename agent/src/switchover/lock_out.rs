@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::{try_join_all, try_join5};
+use futures::future::{try_join_all, try_join4};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::lockout_record::{Record, Records};
 use super::prepare::Source;
 use super::sessions::{Watch, check_none_prepared, make_durable};
-use super::{Call, Operation, handover, tables};
+use super::{Call, Operation, handover};
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
 use crate::globals::{self, legacy};
@@ -88,15 +88,15 @@ async fn fenced(
     watch.lap("handover");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "could not fence the node")?;
     let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
-    // No client can write, call `nextval` or run DDL here, so the order of these five does not matter.
-    let node = &source.view.node().name;
-    let same = tables::check_same(node, &source.sessions, &source.tables, &source.readers);
-    let read = source.sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database));
+    // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
+    let read = source.sessions.0.iter().zip(&source.schemas);
+    let read = read.map(|(database, schema)| schema.read(&source.view, database, request.takes_changes));
     let prepared = check_none_prepared(&source.view, session);
     let still_empty =
         async { if is_empty { handover::drain(&primary, &mut handover).await } else { Ok(()) } };
-    let ((), lsn, positions, (), ()) =
-        try_join5(prepared, marked(source, mark), try_join_all(read), same, still_empty).await?;
+    let ((), lsn, read, ()) =
+        try_join4(prepared, marked(source, mark), try_join_all(read), still_empty).await?;
+    let (positions, changes): (Vec<_>, Vec<_>) = read.into_iter().unzip();
     watch.lap("mark");
     pgleap_common::failpoint::reach("side.marked").await.with_context(|| "could not fence the node")?;
     for note in applied.notes {
@@ -107,6 +107,7 @@ async fn fenced(
         mark,
         terminated: applied.terminated,
         handover: Some(handover),
+        changes: changes.into_iter().flatten().collect(),
         ..FenceReply::default()
     };
     if request.positions_only {
@@ -114,7 +115,7 @@ async fn fenced(
         reply.sequence_positions = Some(SequencePositions { last_values, called });
     } else {
         reply.sequences =
-            source.readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
+            source.schemas.iter().zip(&positions).flat_map(|(schema, at)| schema.reader.states(at)).collect();
     }
     Ok(reply)
 }

@@ -96,6 +96,12 @@ use crate::validate::request::cancel_for_switchover;
 
 /// The hint for an error that another attempt may not meet.
 const RETRY_HINT: &str = "Retry the switchover.";
+
+/// Has the coordinator make another attempt, if any is left.
+fn retriable(error: StepError) -> StepError {
+    StepError { timed_out: true, ..error.with_hint(RETRY_HINT) }
+}
+
 /// The hint for an error whose fix is shown by `pgleap status`.
 const STATUS_HINT: &str = "Run \"pgleap status\" to see what to do, then retry the switchover.";
 

@@ -20,18 +20,19 @@ use tonic::transport::Channel;
 
 use super::handover::{self, Link};
 use super::left_ddl::LeftDdl;
-use super::sequences::{Reader, Writer, differences};
+use super::sequences::Writer;
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
-use super::tables::Tables;
+use super::tables::Schema;
 use super::unlogged::Unlogged;
 use super::view::{View, missing_field};
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{
-    Call, RETRY_HINT, counters, own_subscriptions, quorum, refresh_sequences, running_transactions, slots,
-    standbys, tables,
+    Call, counters, own_subscriptions, quorum, refresh_sequences, retriable, running_transactions, slots,
+    standbys,
 };
 use crate::continuity::skips;
 use crate::definitions;
+use crate::error::retry::despite_ddl;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::fence::{self, Fence, schedulers};
 use crate::globals::{self, Mode, Pass, Subscriber, legacy};
@@ -53,9 +54,8 @@ pub(super) struct Source {
     pub view: View,
     pub sessions: Sessions,
     pub fence: Fence,
-    pub readers: Vec<Reader>,
     pub marks: Vec<Statement>,
-    pub tables: Vec<Tables>,
+    pub schemas: Vec<Schema>,
     pub unlogged: Vec<Unlogged>,
     pub options: HandoverOptions,
     /// Whether changes of roles go through the table `shared`.
@@ -148,12 +148,13 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     slots::find_all(&view, &sessions).await?;
     for database in &sessions.0 {
         if let Some(tables) = ddl::maintain(&database.session, &tag, true).await? {
-            return Err(StepError::unspecified(format!(
-                "could not publish all tables in database \"{}\" of node {}",
-                database.facts.database, node.name
-            ))
-            .with_detail(format!("These tables are in use: {tables}."))
-            .with_hint(RETRY_HINT));
+            return Err(retriable(
+                StepError::unspecified(format!(
+                    "could not publish all tables in database \"{}\" of node {}",
+                    database.facts.database, node.name
+                ))
+                .with_detail(format!("These tables are in use: {tables}.")),
+            ));
         }
     }
     // After the decision this cluster is the subscriber, and its databases are read-only by default.
@@ -167,15 +168,10 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
     let marks = prepare_all(&view, &sessions, &sql).await?;
     check_rows(&view, &sessions, &tag).await?;
     let mut fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
-    // Before the sequences are listed, and before the target compares the tables with its own.
-    let tables = tables::read_all(&sessions).await?;
+    let schemas = try_join_all(sessions.0.iter().map(|database| Schema::prepare(&view, database))).await?;
     let unlogged = try_join_all(sessions.0.iter().map(Unlogged::prepare)).await?;
-    let readers = sessions.0.iter().map(|database| Reader::prepare(database, node.major, &tag));
-    let readers = try_join_all(readers).await?;
-    let read = sessions.0.iter().zip(&readers).map(|(database, reader)| reader.read(database));
-    let positions = try_join_all(read).await?;
-    let sequences: Vec<SequenceState> =
-        readers.iter().zip(&positions).flat_map(|(reader, at)| reader.states(at)).collect();
+    let sequences =
+        schemas.iter().flat_map(|schema| schema.reader.states(&schema.reader.positions)).collect();
     notes.extend(unfenced_clients(&view, session, &fence).await?);
     // Prepares the statements that run while clients wait, so that they run quickly then.
     fence.ready(session).await?;
@@ -204,9 +200,8 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
             view,
             sessions,
             fence,
-            readers,
             marks,
-            tables,
+            schemas,
             unlogged,
             options,
             shares,
@@ -360,7 +355,6 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))
         .await?;
     try_join_all(sessions.0.iter().map(|database| refresh_sequences::run(&view, database))).await?;
-    let writers = sessions.0.iter().map(|database| Writer::prepare(database, node.major, &tag));
     let mut target = Target {
         token: call.token.clone(),
         marks: prepare_all(
@@ -369,7 +363,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
             &format!("SELECT mark FROM {}.marker WHERE side = $1", ident(&tag)),
         )
         .await?,
-        writers: try_join_all(writers).await?,
+        writers: Vec::new(),
         left_ddl: try_join_all(sessions.0.iter().map(|database| LeftDdl::prepare(&view, database))).await?,
         sequences: request.sequences,
         globals: Subscriber::connect(
@@ -393,9 +387,13 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         _no_migration: no_migration,
     };
     check_tables(&mut target, Duration::from_millis(request.wait_ms)).await?;
-    check_sequences(&target, &target.sequences)?;
-    let writers = target.sessions.0.iter().zip(&mut target.writers);
-    try_join_all(writers.map(|(database, writer)| writer.set_ahead(database, &target.sequences))).await?;
+    let Target { view, sequences, .. } = &target;
+    let writers = target
+        .sessions
+        .0
+        .iter()
+        .map(|database| despite_ddl(move || Writer::prepare(view, database, sequences)));
+    target.writers = try_join_all(writers).await?;
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     // Twice, because the source continues while a large deficit is made up.
@@ -432,6 +430,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         system_identifier: place.system_identifier,
         notes,
         takes_positions: true,
+        takes_changes: true,
         handover,
     };
     Ok((target, reply))
@@ -505,22 +504,6 @@ async fn check_tables(target: &mut Target, limit: Duration) -> Result<()> {
         lasting.check(&database.facts.database)?;
     }
     Ok(())
-}
-
-fn check_sequences(target: &Target, source: &[SequenceState]) -> Result<()> {
-    let own: Vec<SequenceState> =
-        target.writers.iter().flat_map(|writer| writer.definitions()).cloned().collect();
-    let found = differences(source, &own);
-    match found.first() {
-        None => Ok(()),
-        Some(first) => Err(StepError::new(
-            Code::SequencesDiffer,
-            format!("the sequences of node {} differ from those of the publisher", target.view.node().name),
-        )
-        .with_detail(format!("Sequence {first}."))
-        .with_hint("Make the sequence definitions equal, then retry the switchover.")
-        .with_evidence(found)),
-    }
 }
 
 /// Returns the positions of the source's slots: up to there this cluster has applied the changes and has them

@@ -7,12 +7,14 @@ use std::sync::{Mutex, PoisonError};
 use futures::future::{try_join, try_join_all};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
-use pgleap_proto::traffic::{SequencePositions, SequenceState};
+use pgleap_proto::traffic::{SchemaChange, SequencePositions, SequenceState};
 use tokio_postgres::{Error, Statement};
 
-use super::RETRY_HINT;
 use super::sessions::Database;
+use super::view::View;
+use super::{RETRY_HINT, retriable};
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::ddl;
 use crate::pg::sql::{NO_VIEWS, ident};
 
 /// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and
@@ -63,13 +65,29 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
     Ok(rows.iter().map(read).collect())
 }
 
+/// Differs after every change of a table, sequence or schema, and costs a fraction of reading them. It also
+/// differs after some other changes (TRUNCATE, VACUUM FREEZE).
+const VERSIONS: &str = "SELECT (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_class WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't') || ' ' || \
+    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_sequence) || ' ' || \
+    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_namespace)";
+
+async fn versions(database: &Database) -> Result<String> {
+    let row = database.session.fetch_one(VERSIONS, &[]).await;
+    Ok(row
+        .with_context(|| format!("could not check for DDL in database \"{}\"", database.facts.database))?
+        .get(0))
+}
+
 /// Reads the positions of a database's sequences in one round trip.
 pub(super) struct Reader {
     sequences: Vec<(u32, SequenceState)>,
     function: Statement,
     /// Read those that the function did not know when they were listed.
     by_name: Vec<Statement>,
-    tag: String,
+    /// [`VERSIONS`], from before they were listed.
+    versions: String,
+    /// Their positions then.
+    pub positions: Vec<Position>,
 }
 
 /// A function is a third of the work of a statement that names each sequence.
@@ -81,20 +99,29 @@ const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_val
 
 impl Reader {
     /// Lists the sequences and prepares the statements.
-    pub async fn prepare(database: &Database, major: u32, tag: &str) -> Result<Reader> {
+    pub async fn prepare(view: &View, database: &Database) -> Result<Reader> {
         let restricted = database.session.batch_execute(NO_VIEWS).await;
         restricted.with_context(|| {
             format!("could not prepare a session in database \"{}\"", database.facts.database)
         })?;
-        let sequences = list(database, tag).await?;
+        let versions = versions(database).await?;
+        let sequences = list(database, &view.cluster.tag).await?;
         let context =
             || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
-        let function =
-            if PgVersion(major).has(Feature::SequenceData) { BY_FUNCTION } else { BY_OLDER_FUNCTION };
+        let function = if PgVersion(view.node().major).has(Feature::SequenceData) {
+            BY_FUNCTION
+        } else {
+            BY_OLDER_FUNCTION
+        };
         let function = database.session.prepare(function).await.with_context(context)?;
-        let mut reader = Reader { sequences, function, by_name: Vec::new(), tag: tag.to_owned() };
+        let mut reader = Reader { sequences, function, by_name: Vec::new(), versions, positions: Vec::new() };
         let known = reader.query_positions(database, &[]).await.with_context(context)?;
         reader.by_name = reader.name_unknown(database, &known).await.with_context(context)?;
+        let known: Option<Vec<Position>> = known.into_iter().collect();
+        reader.positions = match known {
+            Some(positions) => positions,
+            None => reader.read(database).await?,
+        };
         Ok(reader)
     }
 
@@ -139,20 +166,13 @@ impl Reader {
         Ok(positions)
     }
 
-    /// Fails if a sequence was created, dropped or altered since [`Reader::prepare`].
-    pub async fn check_same(&self, database: &Database) -> Result<()> {
-        if list(database, &self.tag).await? == self.sequences {
-            return Ok(());
-        }
-        Err(StepError::new(
-            Code::SequencesDiffer,
-            format!(
-                "sequences in database \"{}\" were created, dropped or altered since the switchover was \
-                 prepared",
-                database.facts.database
-            ),
-        )
-        .with_hint(RETRY_HINT))
+    /// Whether no DDL can have changed a table or a sequence since [`Reader::prepare`].
+    pub async fn is_current(&self, database: &Database) -> Result<bool> {
+        Ok(versions(database).await? == self.versions)
+    }
+
+    pub fn has_same_list(&self, other: &Reader) -> bool {
+        self.sequences == other.sequences
     }
 
     /// The sequences that were listed, at these positions.
@@ -214,10 +234,8 @@ pub(super) struct Writer {
     /// Their positions, as this agent last set or read them. Values that triggers of the apply workers take
     /// meanwhile only leave a gap.
     positions: Mutex<BTreeMap<u32, Position>>,
-    /// The sequences and their files. A sequence that is restarted, as by a replicated `TRUNCATE … RESTART
-    /// IDENTITY`, gets another file.
-    files: (Vec<u32>, Vec<u32>),
-    restarted: Statement,
+    /// [`VERSIONS`], from before they were listed. `None`: the list is not the source's.
+    versions: Option<String>,
 }
 
 /// `last_value` and `is_called`.
@@ -228,24 +246,49 @@ fn position(sequence: &SequenceState) -> Position {
 }
 
 impl Writer {
-    /// Reads the sequences and prepares the statement.
-    pub async fn prepare(database: &Database, major: u32, tag: &str) -> Result<Writer> {
-        let reader = Reader::prepare(database, major, tag).await?;
-        let present = reader.read(database).await?;
-        let listed = reader.sequences;
+    /// Sets the sequences that the source has used [well ahead](HEADROOM). If the source has `listed` other sequences
+    /// because DDL is arriving, that is left to [`Writer::settle`].
+    pub async fn prepare(view: &View, database: &Database, listed: &[SequenceState]) -> Result<Writer> {
+        let mut writer = Writer::read(view, database).await?;
+        match writer.find(view, database, listed) {
+            Ok(()) => writer.set_ahead(database, listed).await?,
+            Err(_) if has_recent_ddl(view, database).await? => writer.versions = None,
+            Err(error) => return Err(retriable(error)),
+        }
+        Ok(writer)
+    }
+
+    /// After the source's last write: sets the exact `positions` of the `listed` sequences, or those of the `change`.
+    pub async fn settle(
+        &self,
+        view: &View,
+        database: &Database,
+        (listed, positions): (&[SequenceState], &[Position]),
+        change: Option<&SchemaChange>,
+    ) -> Result<()> {
+        let (listed, positions) = match change.filter(|change| change.lists_sequences) {
+            Some(SchemaChange { sequences, .. }) => {
+                (&sequences[..], sequences.iter().map(position).collect())
+            }
+            None if self.versions == Some(versions(database).await?) => {
+                return self.set(database, positions).await;
+            }
+            None => (listed, positions.to_vec()),
+        };
+        let mut writer = Writer::read(view, database).await?;
+        writer.find(view, database, listed)?;
+        writer.set(database, &positions).await
+    }
+
+    async fn read(view: &View, database: &Database) -> Result<Writer> {
+        let Reader { sequences: listed, positions: present, versions, .. } =
+            Reader::prepare(view, database).await?;
         // Settle brings all of them to the disk at once.
         let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', true) \
                    FROM unnest($1::oid[], $2::int8[], $3::bool[]) AS t(oid, value, called)";
         let context =
             || format!("could not prepare to set the sequences in database \"{}\"", database.facts.database);
         let statement = database.session.prepare(sql).await.with_context(context)?;
-        let files = "SELECT oid, relfilenode FROM pg_class WHERE oid = ANY ($1::oid[])";
-        let oids: Vec<u32> = listed.iter().map(|(oid, _)| *oid).collect();
-        let files = database.session.query(files, &[&oids]).await.with_context(context)?;
-        let files = files.iter().map(|row| (row.get::<_, u32>(0), row.get::<_, u32>(1))).unzip();
-        let restarted = "SELECT k.oid FROM unnest($1::oid[], $2::oid[]) AS k(oid, file) \
-                         WHERE pg_relation_filenode(k.oid) <> k.file";
-        let restarted = database.session.prepare(restarted).await.with_context(context)?;
         let known = listed.iter().map(|(oid, sequence)| (key(sequence), *oid)).collect();
         let positions = listed.iter().zip(&present).map(|((oid, _), position)| (*oid, *position)).collect();
         let definitions = listed.into_iter().map(|(_, sequence)| sequence).collect();
@@ -256,8 +299,7 @@ impl Writer {
             definitions,
             statement,
             positions: Mutex::new(positions),
-            files,
-            restarted,
+            versions: Some(versions),
         })
     }
 
@@ -265,23 +307,28 @@ impl Writer {
         self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Finds this database's sequences in the source's list, and sets those that the source has used [well
-    /// ahead](HEADROOM).
-    pub async fn set_ahead(&mut self, database: &Database, listed: &[SequenceState]) -> Result<()> {
+    /// Finds this database's sequences in the source's list. Fails unless both have the same definitions.
+    fn find(&mut self, view: &View, database: &Database, listed: &[SequenceState]) -> Result<()> {
+        let own = || listed.iter().enumerate().filter(|(_, state)| state.database == database.facts.database);
+        let found = differences(&Vec::from_iter(own().map(|(_, state)| state.clone())), &self.definitions);
+        if let Some(first) = found.first() {
+            let message =
+                format!("the sequences of node {} differ from those of the publisher", view.node().name);
+            return Err(StepError::new(Code::SequencesDiffer, message)
+                .with_detail(format!("Sequence {first}."))
+                .with_hint("Make the sequence definitions equal.")
+                .with_evidence(found));
+        }
+        self.places = own().filter_map(|(at, state)| Some((at, *self.known.get(&key(state))?))).collect();
+        Ok(())
+    }
+
+    async fn set_ahead(&mut self, database: &Database, listed: &[SequenceState]) -> Result<()> {
         let mut wanted: Vec<Position> = listed.iter().map(position).collect();
-        for (at, (state, wanted)) in listed.iter().zip(&mut wanted).enumerate() {
-            if state.database != database.facts.database {
-                continue;
-            }
-            let missing = || {
-                StepError::new(
-                    Code::SequencesDiffer,
-                    format!("could not set sequence {} because it does not exist", qualified_name(state)),
-                )
-            };
-            let oid = *self.known.get(&key(state)).ok_or_else(missing)?;
-            self.places.push((at, oid));
-            if self.positions().get(&oid) != Some(wanted) {
+        for &(at, oid) in &self.places {
+            if let Some((state, wanted)) = listed.get(at).zip(wanted.get_mut(at))
+                && self.positions().get(&oid) != Some(wanted)
+            {
                 *wanted = position(&ahead(state));
                 self.ahead.push(oid);
             }
@@ -292,7 +339,7 @@ impl Writer {
     /// Runs the statements of [`Writer::set`], and sets nothing.
     pub async fn warm_up(&self, database: &Database) -> Result<()> {
         let (session, context) = (&database.session, || "could not prepare statements");
-        session.query(&self.restarted, &[&self.files.0, &self.files.1]).await.with_context(context)?;
+        versions(database).await?;
         let open = "SELECT count(pg_sequence_last_value(oid::regclass)) FROM unnest($1::oid[]) AS oid";
         for batch in self.ahead.chunks(BATCH_SIZE) {
             session.fetch(open, &[&batch]).await.with_context(context)?;
@@ -301,13 +348,8 @@ impl Writer {
         session.query(&self.statement, &[&oids, &values, &called]).await.map(drop).with_context(context)
     }
 
-    /// The sequences of this database, without positions.
-    pub fn definitions(&self) -> &[SequenceState] {
-        &self.definitions
-    }
-
     /// Sets this database's share of the positions, which are in the order of the source's list.
-    pub async fn set(&self, database: &Database, positions: &[Position]) -> Result<()> {
+    async fn set(&self, database: &Database, positions: &[Position]) -> Result<()> {
         let mine: Vec<(u32, Position)> =
             self.places.iter().filter_map(|(at, oid)| Some((*oid, *positions.get(*at)?))).collect();
         if mine.len() != self.known.len() {
@@ -319,10 +361,6 @@ impl Writer {
             )));
         }
         let context = || format!("could not set the sequences in database \"{}\"", database.facts.database);
-        let (all, files) = &self.files;
-        for row in database.session.query(&self.restarted, &[all, files]).await.with_context(context)? {
-            self.positions().remove(&row.get::<_, u32>(0));
-        }
         let (mut moved, mut values, mut called) = (Vec::new(), Vec::new(), Vec::new());
         for (oid, position) in mine {
             if self.positions().get(&oid) != Some(&position) {
@@ -345,9 +383,21 @@ impl Writer {
     }
 }
 
+/// Whether the application has run DDL so recently that the two clusters may have been listed on either side of it.
+async fn has_recent_ddl(view: &View, database: &Database) -> Result<bool> {
+    if ddl::installed(&database.session, &view.cluster.tag).await? != ddl::Installed::Current {
+        return Ok(false);
+    }
+    let sql = format!(
+        "SELECT FROM {}.ddl WHERE outcome = 'done' AND tag ~ '^(CREATE|ALTER|DROP) ' AND at > now() - interval '5 min' LIMIT 1",
+        ident(&view.cluster.tag)
+    );
+    Ok(database.session.execute(&sql, &[]).await.with_context(|| "could not check for recent DDL")? > 0)
+}
+
 /// Lists the differences between the sequences of two clusters: missing ones and other definitions, but not
 /// positions.
-pub(super) fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String> {
+fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String> {
     let definition =
         |sequence: &SequenceState| SequenceState { last_value: 0, is_called: false, ..sequence.clone() };
     let by_key = |sequences: &[SequenceState]| -> BTreeMap<Key, SequenceState> {

@@ -1,85 +1,142 @@
-//! Compares the tables and sequences of the source before and after its fence. A table that was created since
-//! the switchover was prepared is replicated, but nothing was prepared for its sequences.
+//! Finds what DDL has changed between the preparation of a switchover and the fence. Such DDL is replicated like any other,
+//! so the target only has to prove that it has the new tables, and to set the new sequences.
 
-use futures::future::try_join_all;
-use pgleap_common::units::count;
+use std::collections::HashMap;
 
-use super::sequences::Reader;
-use super::sessions::{Database, Sessions};
+use futures::future::{join, try_join_all};
+use pgleap_common::statements::ddl::LOADING_LSN;
+use pgleap_proto::traffic::{ChangedTable, SchemaChange};
+
+use super::retriable;
+use super::sequences::{Position, Reader};
+use super::sessions::Database;
+use super::view::View;
+use crate::error::retry::despite_ddl;
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::relations::is_of_pg_repack;
 
-/// One checksum over the names of all tables and their numbers of columns. Leaves out what routine
-/// maintenance changes (TRUNCATE, VACUUM, ANALYZE, indexes).
-const TABLES: &str = "SELECT count(*), coalesce(sum(hashtextextended(concat_ws(' ', c.oid, c.relnamespace, c.relname, \
-    c.relnatts), 0)), 0)::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u')) AND n.nspname NOT IN ('pg_catalog', 'information_schema')";
+/// Leaves out what routine maintenance changes (TRUNCATE, VACUUM, ANALYZE, indexes).
+const TABLES: &str = "
+    SELECT c.oid, hashtextextended(concat_ws(' ', nspname, relname, relnatts), 0)
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE (relkind, relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u'))
+      AND nspname NOT IN ('pg_catalog', 'information_schema')";
 
-/// Differs after every change of a table, sequence or schema, and costs a fraction of reading them. It also
-/// differs after some other changes (TRUNCATE, VACUUM FREEZE).
-const VERSIONS: &str = "SELECT (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_class WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't') || ' ' || \
-    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_sequence) || ' ' || \
-    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_namespace)";
+const CHANGED_TABLES: &str = "
+    SELECT nspname::text, relname::text,
+      ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
+      relkind = 'p' OR EXISTS (SELECT FROM pg_publication p WHERE pubname = $2::text::name
+        AND (puballtables OR EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY ($1)";
 
-/// The tables of one database: their number, the checksum, and the versions of their definitions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Tables {
-    count: i64,
-    checksum: String,
-    versions: String,
-}
+const IS_REPLICATED: &str = "
+    SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE nspname = $1::text::name AND relname = $2::text::name
+      AND $3::text[]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid)
+      AND (relkind = 'p' OR EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
+        WHERE srrelid = c.oid AND starts_with(subname::text, $4)
+          AND (srsubstate = 'r' OR srsubstate = 's' AND srsublsn::text <> $5)))";
 
-async fn versions(database: &Database) -> Result<String> {
-    let row = database.session.fetch_one(VERSIONS, &[]).await;
-    Ok(row.with_context(|| context(database))?.get(0))
+/// The tables and sequences of one database of the source, at the preparation.
+pub(super) struct Schema {
+    tables: HashMap<u32, i64>,
+    pub reader: Reader,
 }
 
 fn context(database: &Database) -> String {
     format!("could not list the tables in database \"{}\"", database.facts.database)
 }
 
-async fn read(database: &Database) -> Result<Tables> {
-    // First, so that it differs after any change that the rest has missed.
-    let versions = versions(database).await?;
-    let row = database.session.fetch_one(TABLES, &[]).await.with_context(|| context(database))?;
-    Ok(Tables { count: row.get(0), checksum: row.get(1), versions })
+async fn list(database: &Database) -> Result<HashMap<u32, i64>> {
+    let rows = database.session.fetch(TABLES, &[]).await.with_context(|| context(database))?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
-/// Reads the tables of every database, in the order of the databases. Has to come before the sequences are
-/// listed.
-pub(super) async fn read_all(sessions: &Sessions) -> Result<Vec<Tables>> {
-    try_join_all(sessions.0.iter().map(read)).await
+impl Schema {
+    /// Has to come before the target compares the tables with its own.
+    pub async fn prepare(view: &View, database: &Database) -> Result<Schema> {
+        let reader = despite_ddl(|| Reader::prepare(view, database)).await?;
+        Ok(Schema { tables: list(database).await?, reader })
+    }
+
+    /// After the fence: the positions of the listed sequences, and the changes if there may be any. Unless the target
+    /// `takes_changes`, they are an error.
+    pub async fn read(
+        &self,
+        view: &View,
+        database: &Database,
+        takes_changes: bool,
+    ) -> Result<(Vec<Position>, Option<SchemaChange>)> {
+        let (is_current, positions) =
+            join(self.reader.is_current(database), self.reader.read(database)).await;
+        if is_current? {
+            return Ok((positions?, None));
+        }
+        let name = &database.facts.database;
+        let now = Schema::prepare(view, database).await?;
+        let lists_sequences = !now.reader.has_same_list(&self.reader);
+        if !takes_changes && (lists_sequences || now.tables != self.tables) {
+            let (code, what) = if lists_sequences {
+                (Code::SequencesDiffer, "sequences")
+            } else {
+                (Code::AttemptTablesDiffer, "tables")
+            };
+            let message = format!(
+                "{what} in database \"{name}\" of node {} were created, dropped or altered since the switchover was prepared",
+                view.node().name
+            );
+            return Err(retriable(StepError::new(code, message)));
+        }
+        let changed = Vec::from_iter(
+            now.tables.keys().copied().filter(|oid| self.tables.get(oid) != now.tables.get(oid)),
+        );
+        let rows = database.session.fetch(CHANGED_TABLES, &[&changed, &view.publication()]).await;
+        let mut change = SchemaChange { database: name.clone(), lists_sequences, ..SchemaChange::default() };
+        for row in rows
+            .with_context(|| context(database))?
+            .iter()
+            .filter(|row| !is_of_pg_repack(row.get(0), row.get(1)))
+        {
+            let table = ChangedTable { schema: row.get(0), name: row.get(1), columns: row.get(2) };
+            if !row.get::<_, bool>(3) {
+                return Err(not_replicated(database, &table));
+            }
+            change.tables.push(table);
+        }
+        if !lists_sequences {
+            return Ok((now.reader.positions, Some(change)));
+        }
+        change.sequences = now.reader.states(&now.reader.positions);
+        Ok((self.reader.positions.clone(), Some(change)))
+    }
 }
 
-/// Refuses if the tables or sequences have changed.
-pub(super) async fn check_same(
-    node: &str,
-    sessions: &Sessions,
-    before: &[Tables],
-    readers: &[Reader],
+/// On the target, after the source's last write: refuses unless it receives these tables with all their columns.
+pub(super) async fn check_replicated(
+    view: &View,
+    database: &Database,
+    tables: &[ChangedTable],
 ) -> Result<()> {
-    let each = sessions.0.iter().zip(before).zip(readers).map(|((database, before), reader)| async move {
-        if versions(database).await? == before.versions {
-            return Ok(());
+    let check = |table: ChangedTable| async move {
+        let ChangedTable { schema, name, columns } = &table;
+        let found = database
+            .session
+            .fetch(IS_REPLICATED, &[schema, name, columns, &view.subscription(), &LOADING_LSN])
+            .await;
+        if found.with_context(|| context(database))?.is_empty() {
+            Err(not_replicated(database, &table))
+        } else {
+            Ok(())
         }
-        reader.check_same(database).await?;
-        let now = read(database).await?;
-        if (now.count, &now.checksum) == (before.count, &before.checksum) {
-            return Ok(());
-        }
-        Err(StepError::new(
-            Code::AttemptTablesDiffer,
-            format!(
-                "tables in database \"{}\" of node {node} were created, dropped or altered since the \
-                 switchover was prepared",
-                database.facts.database
-            ),
-        )
-        .with_detail(format!(
-            "The database had {} and now has {}.",
-            count(before.count, "table", "tables"),
-            now.count
-        ))
-        .with_hint("Retry the switchover, so that their sequences are copied too."))
-    });
-    try_join_all(each).await.map(drop)
+    };
+    try_join_all(tables.iter().cloned().map(check)).await.map(drop)
+}
+
+fn not_replicated(database: &Database, ChangedTable { schema, name, .. }: &ChangedTable) -> StepError {
+    let message = format!(
+        "table {schema}.{name} in database \"{}\" was created or altered during the switchover, and that was not replicated",
+        database.facts.database
+    );
+    // Another attempt would not compare the schemas again.
+    StepError::new(Code::AttemptTablesDiffer, message).with_hint(super::STATUS_HINT)
 }

@@ -7,21 +7,26 @@ use super::sessions::Database;
 use crate::error::{Code, Result, StepError, WithContext};
 use crate::pg::hazards::UNLOGGED;
 
-/// The prepared query of one database. None: it has no unlogged table, so the pause needs no query.
-pub(super) struct Unlogged(Option<Statement>);
+/// The prepared query of one database.
+pub(super) struct Unlogged {
+    statement: Statement,
+    had_tables: bool,
+}
 
 impl Unlogged {
     pub async fn prepare(database: &Database) -> Result<Unlogged> {
         let statement = database.session.prepare(UNLOGGED).await.with_context(|| context(database))?;
         let tables = database.session.query(&statement, &[]).await.with_context(|| context(database))?;
-        Ok(Unlogged((!tables.is_empty()).then_some(statement)))
+        Ok(Unlogged { statement, had_tables: !tables.is_empty() })
     }
 
-    pub async fn refuse_rows(&self, database: &Database) -> Result<()> {
-        let Some(statement) = &self.0 else { return Ok(()) };
-        let tables = database.session.query(statement, &[]).await.with_context(|| context(database))?;
+    pub async fn refuse_rows(&self, database: &Database, after_ddl: bool) -> Result<()> {
+        if !self.had_tables && !after_ddl {
+            return Ok(());
+        }
+        let tables = database.session.query(&self.statement, &[]).await.with_context(|| context(database))?;
         let Some(table) = tables.iter().find(|table| !table.get::<_, bool>(1)) else { return Ok(()) };
-        Err(StepError::new(
+        let error = StepError::new(
             Code::UnloggedTableNotEmpty,
             format!(
                 "unlogged table {} in database \"{}\" is no longer empty",
@@ -30,7 +35,9 @@ impl Unlogged {
             ),
         )
         .with_detail("The rows of an unlogged table are not replicated.")
-        .with_hint("Use \"--accept unlogged-tables\" to switch over without them."))
+        .with_hint("Use \"--accept unlogged-tables\" to switch over without them.");
+        // The next attempt may hand the new table over.
+        Err(StepError { timed_out: !self.had_tables, ..error })
     }
 }
 

@@ -8,9 +8,7 @@ use futures::future::try_join_all;
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
-use super::{
-    local_writes, own_subscriptions, quorum, running_transactions, slots, standbys, tables, workers,
-};
+use super::{local_writes, own_subscriptions, quorum, running_transactions, slots, standbys, workers};
 use crate::error::{Result, WithContext};
 use crate::fence;
 use crate::globals::legacy;
@@ -29,9 +27,10 @@ pub(super) async fn source(source: &Source) -> Result<()> {
     let marks = sessions.0.iter().zip(&source.marks);
     let marks = marks.map(|(database, mark)| database.session.execute(mark, &[&0_i64, &"no side"]));
     try_join_all(marks).await.with_context(|| "could not prepare statements")?;
-    tables::check_same(&view.node().name, sessions, &source.tables, &source.readers).await?;
-    try_join_all(sessions.0.iter().zip(&source.readers).map(|(database, reader)| reader.read(database)))
-        .await?;
+    let reads = sessions.0.iter().zip(&source.schemas).map(|(database, schema)| async {
+        unless_dropped(schema.read(view, database, true).await.map(drop))
+    });
+    try_join_all(reads).await?;
     let _held = fence::hold(view.node()).await;
     legacy::share(session, &view.cluster.tag, view.row()).await?;
     fence::warm_up(session).await?;
@@ -64,7 +63,7 @@ pub(super) async fn target(target: &Target) -> Result<()> {
             .query(mark, &[&view.other_row()])
             .await
             .with_context(|| "could not prepare statements")?;
-        writer.warm_up(database).await?;
+        unless_dropped(writer.warm_up(database).await)?;
         left_ddl.first(database, false).await?;
         local_writes::warm_up(view, database).await
     });
@@ -72,4 +71,9 @@ pub(super) async fn target(target: &Target) -> Result<()> {
     super::globals::before_mark(target).await?;
     target.globals.has_placeholder().await?;
     fence::warm_up(session).await
+}
+
+/// Clients can still run DDL.
+fn unless_dropped(result: Result<()>) -> Result<()> {
+    result.or_else(|error| if error.is_concurrent_ddl() { Ok(()) } else { Err(error) })
 }

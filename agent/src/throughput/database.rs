@@ -8,6 +8,7 @@ use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::{ApplyRate, DecodingReply};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::meter::{Meter, Reading};
@@ -17,6 +18,7 @@ use super::{Replication, prefetch};
 use crate::error::redact::redacted;
 use crate::error::{Result, WithContext};
 use crate::fence::pause_window;
+use crate::task::Scope;
 
 /// Prefetching ends when it has been of no use for this long. A start makes the publisher read WAL again.
 const PREFETCH_LINGER: Duration = Duration::from_secs(10);
@@ -32,13 +34,16 @@ pub(super) struct Database {
     prefetch_failure: Option<(String, Instant)>,
     load: watch::Sender<Load>,
     streams_problem: watch::Receiver<Option<String>>,
-    _streams: AbortOnDropHandle<()>,
+    _streams: DropGuard,
 }
 
 impl Database {
-    pub fn new(replication: &Arc<Replication>, slot: &DatabaseSlot) -> Database {
+    pub fn new(scope: &Scope, replication: &Arc<Replication>, slot: &DatabaseSlot) -> Database {
         let ((load, loads), (problems, streams_problem)) =
             (watch::channel(Load::default()), watch::channel(None));
+        let (scope, guard) =
+            scope.child(&scope.operation, &format!("{}/{}", scope.name, slot.database), None);
+        streams::start(&scope, replication.clone(), slot.clone(), loads, problems);
         Database {
             replication: replication.clone(),
             slot: slot.clone(),
@@ -48,12 +53,7 @@ impl Database {
             prefetch_failure: None,
             load,
             streams_problem,
-            _streams: AbortOnDropHandle::new(tokio::spawn(streams::run(
-                replication.clone(),
-                slot.clone(),
-                loads,
-                problems,
-            ))),
+            _streams: guard,
         }
     }
 

@@ -25,19 +25,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::throughput_client::ThroughputClient;
 use pgleap_proto::traffic::{ApplyRate, DecodingReply, DecodingRequest};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
 use crate::error::{Result, WithContext, required};
 use crate::fence::pause_window;
 use crate::peer_client;
 use crate::pg::sql;
+use crate::task::{Scope, Task, table};
 use database::Database;
 
 /// The length of one measurement.
@@ -87,47 +89,72 @@ impl Replication {
     }
 }
 
-/// Runs until it is dropped. `rates` is empty while they are unknown, and on the publisher.
-pub async fn run(replication: Replication, rates: watch::Sender<Vec<ApplyRate>>) {
+/// Starts the tasks. `rates` is empty while they are unknown, and on the publisher.
+pub fn start(scope: &Scope, replication: Replication, rates: watch::Sender<Vec<ApplyRate>>) {
     let replication = Arc::new(replication);
-    let mut databases =
-        Vec::from_iter(replication.params.slots.iter().map(|slot| Database::new(&replication, slot)));
-    while let Err(error) = follow(&replication, &mut databases, &rates).await {
-        // The monitor reports a server that is down.
-        tracing::debug!(reason = %error, "could not measure the apply rate");
-        rates.send_replace(Vec::new());
-        sleep(ROUND).await;
+    scope.spawn(&table::APPLY_RATE, move |scope| Measurement {
+        databases: replication
+            .params
+            .slots
+            .iter()
+            .map(|slot| Database::new(&scope, &replication, slot))
+            .collect(),
+        replication: replication.clone(),
+        rates: rates.clone(),
+        client: None,
+        is_tuned: None,
+        settled: Instant::now(),
+        problem: None,
+    });
+}
+
+struct Measurement {
+    replication: Arc<Replication>,
+    databases: Vec<Database>,
+    rates: watch::Sender<Vec<ApplyRate>>,
+    client: Option<ThroughputClient<Channel>>,
+    /// Whether the server has the settings for a catch-up.
+    is_tuned: Option<bool>,
+    /// When those were last right.
+    settled: Instant,
+    /// Why they could not be changed.
+    problem: Option<String>,
+}
+
+#[async_trait]
+impl Task for Measurement {
+    async fn round(&mut self) -> Result<()> {
+        let rates = self.measure().await;
+        self.rates.send_replace(rates.clone().unwrap_or_default());
+        rates.map(drop)
     }
 }
 
-async fn follow(
-    replication: &Replication,
-    databases: &mut [Database],
-    rates: &watch::Sender<Vec<ApplyRate>>,
-) -> Result<()> {
-    let (node, subscription) = (replication.node()?, &replication.params.subscription);
-    let mut client = None;
-    let (mut is_tuned, mut settled, mut problem) = (None, Instant::now(), None);
-    loop {
-        let mut samples =
-            workers::sample(node, subscription, databases.iter().any(Database::is_active)).await?;
+impl Measurement {
+    async fn measure(&mut self) -> Result<Vec<ApplyRate>> {
+        let Measurement { replication, databases, .. } = self;
+        let node = replication.node()?;
+        let is_active = databases.iter().any(Database::is_active);
+        let mut samples = workers::sample(node, &replication.params.subscription, is_active).await?;
         // Streams are folded without the publisher's agent, and the status reports one that is down.
-        let decoding = if samples.is_empty() { None } else { replication.decoding(&mut client).await.ok() };
+        let decoding =
+            if samples.is_empty() { None } else { replication.decoding(&mut self.client).await.ok() };
         let mut current = Vec::new();
-        for database in databases.iter_mut() {
+        for database in databases {
             current.extend(database.round(samples.remove(database.name()), decoding.as_ref()));
         }
         let lags = current.iter().any(|rate| rate.is_lagging && rate.rows_per_second > 0);
-        if is_tuned == Some(lags) {
-            settled = Instant::now();
-        } else if settled.elapsed() >= SETTINGS_DELAY && !pause_window::is_active(node) {
+        if self.is_tuned == Some(lags) {
+            self.settled = Instant::now();
+        } else if self.settled.elapsed() >= SETTINGS_DELAY && !pause_window::is_active(node) {
             let session = sql::connect_any(node).await?;
             let changed =
                 if lags { settings::apply(node, &session).await } else { settings::restore(&session).await };
-            (is_tuned, settled) = (changed.is_ok().then_some(lags), Instant::now());
-            problem = changed.err().map(|error| error.message.clone());
+            self.is_tuned = changed.is_ok().then_some(lags);
+            self.settled = Instant::now();
+            self.problem = changed.err().map(|error| error.message.clone());
         }
-        current.iter_mut().take(1).for_each(|rate| rate.problems.extend(problem.clone()));
-        rates.send_replace(current);
+        current.iter_mut().take(1).for_each(|rate| rate.problems.extend(self.problem.clone()));
+        Ok(current)
     }
 }

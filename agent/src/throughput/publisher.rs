@@ -14,10 +14,10 @@ use tokio_postgres::Row;
 
 use crate::error::{Result, StepError, WithContext};
 use crate::fence;
+use crate::pg::lease::lease_any;
 use crate::pg::sql::{self, ident, literal};
 use crate::pg::wire::Wire;
 use crate::pg::{shared, slots};
-use crate::validate::sessions::lease_any;
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
 /// Lets single transactions accumulate, because each lookup is planned.

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use pgleap_common::statements::schema_of;
 use pgleap_proto::step::{DatabaseSlot, Subscribe};
 use pgleap_proto::traffic::Streams;
@@ -19,6 +20,8 @@ use crate::error::{Result, StepError, WithContext};
 use crate::fence::{self, pause_window};
 use crate::pg::sql::{self, Session, ident};
 use crate::pg::{shared, subscriptions};
+use crate::state::events;
+use crate::task::{Scope, Task, table};
 
 /// The time over which the tables' write volumes are measured.
 const WEIGHING_TIME: Duration = Duration::from_secs(3);
@@ -88,39 +91,62 @@ struct Controller {
     next_split: Instant,
     /// Why the latest split failed.
     obstacle: Option<StepError>,
+    loads: watch::Receiver<Load>,
+    problem: watch::Sender<Option<String>>,
 }
 
-/// Acts on each round. Returns immediately if the operation has no streams.
-pub(super) async fn run(
+/// Acts on each measurement, if the operation has streams.
+pub(super) fn start(
+    scope: &Scope,
     replication: Arc<Replication>,
     slot: DatabaseSlot,
-    mut loads: watch::Receiver<Load>,
+    loads: watch::Receiver<Load>,
     problem: watch::Sender<Option<String>>,
 ) {
-    let mut controller = Controller {
-        replication,
-        slot,
+    scope.spawn(&table::STREAMS, move |_| Controller {
+        replication: replication.clone(),
+        slot: slot.clone(),
         split: None,
         needs_cleanup: true,
         delay: Duration::ZERO,
         next_split: Instant::now(),
         obstacle: None,
-    };
-    while !controller.request().is_ok_and(|request| request.is_some_and(|request| request.streams.is_none()))
-        && loads.changed().await.is_ok()
-    {
-        let load = loads.borrow().clone();
-        let error = controller.round(&load).await.err().or_else(|| controller.obstacle.clone());
-        let reason = error.map(|error| redacted(&error.message));
-        if problem.send_replace(reason.clone()) != reason && reason.is_some() {
-            tracing::warn!(database = controller.slot.database, reason, "could not maintain the streams");
+        loads: loads.clone(),
+        problem: problem.clone(),
+    });
+}
+
+#[async_trait]
+impl Task for Controller {
+    async fn round(&mut self) -> Result<()> {
+        // A measurement from before this round may show the earlier state.
+        self.loads.mark_unchanged();
+        if self.is_off() || self.loads.changed().await.is_err() {
+            return Ok(());
         }
-        // A sample from meanwhile may show the earlier state.
-        loads.mark_unchanged();
+        let load = self.loads.borrow().clone();
+        let result = self.control(&load).await;
+        self.problem.send_replace(
+            result.as_ref().err().or(self.obstacle.as_ref()).map(|error| redacted(&error.message)),
+        );
+        result
+    }
+
+    fn next(&self, period: Duration) -> Option<Duration> {
+        (!self.is_off()).then_some(period)
     }
 }
 
 impl Controller {
+    fn is_off(&self) -> bool {
+        self.request().is_ok_and(|request| request.is_some_and(|request| request.streams.is_none()))
+    }
+
+    fn record(&self, action: &str) {
+        let Replication { state_dir, operation, .. } = &*self.replication;
+        events::record(state_dir, operation, format!("{action} in database \"{}\"", self.slot.database));
+    }
+
     fn request(&self) -> Result<Option<Subscribe>> {
         continuity::request(
             &self.replication.state_dir,
@@ -129,7 +155,7 @@ impl Controller {
         )
     }
 
-    async fn round(&mut self, load: &Load) -> Result<()> {
+    async fn control(&mut self, load: &Load) -> Result<()> {
         let (replication, slot, now) = (self.replication.clone(), self.slot.clone(), Instant::now());
         let (node, request) = (replication.node()?, self.request()?);
         // A switchover needs the slots until its decision.
@@ -162,7 +188,7 @@ impl Controller {
         if self.needs_cleanup {
             subscriptions::fold(&sql::connect(node, &slot.database).await?, &request.subscription).await?;
             if let Some(split) = self.split.take() {
-                tracing::info!(database = slot.database, "folded the streams");
+                self.record("folded the streams");
                 let delay = if now - split.since < 4 * self.delay { 2 * self.delay } else { Duration::ZERO };
                 self.delay = delay.clamp(SPLIT_DELAY.0, SPLIT_DELAY.1);
                 self.next_split = now + self.delay;
@@ -219,7 +245,7 @@ impl Controller {
                 .execute(&format!("SELECT {schema}.split($1, $2, $3)"), &[&total, &tables, &numbers])
                 .await
                 .with_context(context)?;
-            tracing::info!(database = self.slot.database, count, "split the tables over several streams");
+            self.record(&format!("split the tables over {count} streams"));
             // The next sample that shows the streams sets it again. An older one must not undo the split.
             self.needs_cleanup = false;
         }

@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use super::ROUND;
 use crate::error::{Result, WithContext};
 use crate::fence::pause_window;
+use crate::pg::lease::lease_any;
 use crate::pg::sql;
-use crate::validate::sessions::lease_any;
 
 /// In a round in which rows arrive.
 const SAMPLES: u32 = 20;

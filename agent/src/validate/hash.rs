@@ -10,9 +10,9 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use super::reader::Reader;
-use super::sessions;
 use super::statement::{AS_UTF8, BINARY_FLOATS, Column, FLOATS, Range, Table};
 use crate::error::{Result, StepError, WithContext};
+use crate::pg::lease;
 use crate::pg::sql;
 
 /// Maximum number of rows in one reply that lists rows. The caller continues after the last one.
@@ -36,7 +36,7 @@ pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
         .node
         .clone()
         .ok_or_else(|| StepError::unspecified("the request for row hashes has no node"))?;
-    let lease = sessions::lease(&node, &request.database).await?;
+    let lease = lease::lease(&node, &request.database).await?;
     let context = || {
         format!(
             "could not read row hashes of table {}.{} in database \"{}\" on node {}",
@@ -265,7 +265,7 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
 
 /// Names of the columns of a table of a node of this host.
 pub async fn column_names(node: &Node, database: &str, schema: &str, table: &str) -> Result<Vec<String>> {
-    let lease = sessions::lease(node, database).await?;
+    let lease = lease::lease(node, database).await?;
     let request =
         HashRowsRequest { schema: schema.to_owned(), table: table.to_owned(), ..Default::default() };
     let columns = describe(&lease, &request).await?.columns;

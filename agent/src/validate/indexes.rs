@@ -10,9 +10,9 @@ use pgleap_proto::step::{CheckIndexes, CheckedIndexesOutput, DamagedIndex};
 use tokio_postgres::error::SqlState;
 
 use super::scope::Scope;
-use super::sessions;
 use crate::error::redact::redacted;
 use crate::error::{Result, StepError, WithContext, required};
+use crate::pg::lease;
 use crate::pg::sql::{Session, ident};
 use crate::report::Reporter;
 
@@ -48,7 +48,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
     let scope = Scope { tables: params.tables.clone(), sample_percent: 0 };
     let mut todo = Vec::new();
     for database in &params.databases {
-        let session = sessions::lease(node, database).await?;
+        let session = lease::lease(node, database).await?;
         todo.push((database, list(&session, node, database).await?));
         session.release();
     }
@@ -68,7 +68,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
             continue;
         }
         // If the caller leaves, the server ends the check that is in progress.
-        let session = sessions::lease(node, database).await?;
+        let session = lease::lease(node, database).await?;
         let installed = installed_in(&session, node, database).await?;
         for Index { oid, name, table, bytes } in indexes {
             report.progress(done, total, "bytes", format!("{} indexes, {name}", output.indexes));

@@ -32,7 +32,6 @@ pub mod record;
 pub mod request;
 pub mod run;
 pub mod scope;
-pub mod sessions;
 pub mod settle;
 pub mod side;
 pub mod statement;

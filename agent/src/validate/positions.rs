@@ -8,8 +8,8 @@ use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest
 use pgleap_proto::node::Node;
 use tokio_postgres::types::ToSql;
 
-use super::sessions;
 use crate::error::{Result, StepError, WithContext};
+use crate::pg::lease;
 use crate::pg::{counters, sql};
 
 const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
@@ -42,7 +42,7 @@ pub async fn slot_positions(
         .clone()
         .ok_or_else(|| StepError::unspecified("the request for slot positions has no node"))?;
     let context = || format!("could not read the positions of the logical slots on node {}", node.name);
-    let lease = sessions::lease_any(&node).await?;
+    let lease = lease::lease_any(&node).await?;
     let query = || async {
         let of_slots: [&(dyn ToSql + Sync); 2] = [&request.slots, &databases];
         try_join(lease.fetch_one(POSITION, &[]), lease.fetch(SLOTS, &of_slots)).await.with_context(context)
@@ -80,7 +80,7 @@ pub async fn slot_positions(
 }
 
 async fn nudge(node: &Node, database: &str) -> Result<()> {
-    let session = sessions::lease(node, database).await?;
+    let session = lease::lease(node, database).await?;
     // Local: the server has to write the commit record out before it can decode it, but no standby has to
     // have it.
     session

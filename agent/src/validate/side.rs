@@ -18,7 +18,7 @@ use tonic::{Response, Status};
 
 use super::limit::RateLimit;
 use super::{hash, tables};
-use crate::error::{Code, Diagnostic, Result, StepError};
+use crate::error::{Diagnostic, Result, StepError};
 use crate::peer_client::{self, refused};
 
 /// Reads the rows of one cluster.
@@ -145,7 +145,7 @@ impl Side {
     async fn with_retries<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         for pause in RETRY_DELAYS_MS {
             match call().await {
-                Err(error) if is_transient(&error) => {
+                Err(error) if !error.is_permanent() => {
                     tracing::info!(%error, node = self.node.name, "retrying the read");
                     sleep(Duration::from_millis(pause)).await;
                 }
@@ -156,7 +156,7 @@ impl Side {
     }
 }
 
-/// Converts the error of another host's agent, so that [`is_transient`] can classify it.
+/// Converts the error of another host's agent, so that [`StepError::is_permanent`] can classify it.
 fn peer_error(host: &str, context: &str, status: &Status) -> StepError {
     /// How agents of releases 66cae84 and d7a66c2, which send only a text, report a permanent error.
     const RELEASED_PERMANENT: [&str; 8] = [
@@ -180,25 +180,13 @@ fn peer_error(host: &str, context: &str, status: &Status) -> StepError {
     }
 }
 
-/// Whether a retry can succeed.
-pub fn is_transient(error: &StepError) -> bool {
-    /// SQLSTATE classes: feature not supported, data exception, syntax or access rule, program limit.
-    const PERMANENT_CLASSES: [&str; 4] = ["0A", "22", "42", "54"];
-    // PostgreSQL reports a value above 1 GB as an internal error, and does not translate those.
-    let too_large =
-        error.has_sqlstate(&SqlState::INTERNAL_ERROR) && error.message.contains("invalid memory alloc");
-    !(too_large
-        || error.is(Code::ReplicationObjectMissing)
-        || PERMANENT_CLASSES.iter().any(|class| error.sqlstate.starts_with(class)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_transient_errors_are_retried() {
-        let retried = |status: Status| is_transient(&peer_error("db2", "could not hash rows", &status));
+        let retried = |status: Status| !peer_error("db2", "could not hash rows", &status).is_permanent();
         let with = |state: SqlState| {
             let error = StepError::unspecified("Tabelle is not there").with_sqlstate(&state);
             error.into_status(tonic::Code::FailedPrecondition)

@@ -13,7 +13,7 @@ use super::hash;
 use super::pairing::{Pair, Strategy};
 use super::scope::Scope;
 use super::settle::{Difference, Round, RowState, Suspect, Verdict};
-use super::side::{Side, is_transient};
+use super::side::Side;
 use super::tally::Tally;
 use crate::error::{Result, StepError};
 
@@ -71,7 +71,7 @@ impl Stop {
     /// server that is down, a lock held for minutes) stops the whole validation. Otherwise every table would
     /// wait for it again.
     pub fn from_read_error(error: StepError) -> Stop {
-        if is_transient(&error) { Stop::Fatal(error) } else { Stop::Table(error) }
+        if error.is_permanent() { Stop::Table(error) } else { Stop::Fatal(error) }
     }
 }
 

@@ -3,8 +3,10 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{TableFacts, TablesReply, TablesRequest};
 
-use super::{sessions, statement};
+use super::statement;
+use crate::error::retry::despite_ddl;
 use crate::error::{Code, Result, StepError, WithContext};
+use crate::pg::lease;
 
 /// Parameter 1: the publication, or empty. Tables that can be published follow `is_publishable_class`
 /// (pg_publication.c): permanent ordinary tables that are not part of the system. Foreign, temporary and
@@ -100,7 +102,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         request.node.clone().ok_or_else(|| StepError::unspecified("the request for tables has no node"))?;
     let context =
         || format!("could not list the tables of database \"{}\" on node {}", request.database, node.name);
-    let lease = sessions::lease(&node, &request.database).await?;
+    let lease = lease::lease(&node, &request.database).await?;
     if !request.publication.is_empty() {
         let there = lease
             .query_opt(
@@ -147,7 +149,10 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         .replace("{DATABASE_ORDER}", database_order(node.major))
         .replace("{OBJECTS}", &format!("{{{objects}}}"))
         .replace("$1", "$1::text");
-    let rows = lease.query(&statement, &[&request.publication]).await.with_context(context)?;
+    let rows = despite_ddl(|| async {
+        lease.query(&statement, &[&request.publication]).await.with_context(context)
+    })
+    .await?;
     let mut tables = Vec::with_capacity(rows.len());
     for row in rows {
         let mut key: Vec<String> = row.try_get::<_, Option<_>>(2).with_context(context)?.unwrap_or_default();

@@ -2,29 +2,26 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use pgleap_proto::traffic::{KeptSlot, KeptWal, ReleasedSlots, StrayRows};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::limits::{Level, RateEstimator, SlotState, level, to_drop_first, to_release};
 use super::reading::{Reading, Role, read, role, wal_directory};
 use super::trailing_slots;
 use super::{GuardedSlots, change};
-use crate::config::AgentConfig;
 use crate::deletions::Evidence;
-use crate::error::{Code, Result};
+use crate::error::{Code, Result, StepError};
 use crate::fence::hold;
 use crate::host::mounts::{self, Space};
 use crate::pg::slots;
 use crate::pg::sql::{self, Session};
-use crate::state::records;
+use crate::task::{Scope, Task, lock, table};
 
-/// Time between two scans of the records, and between two checks of a node.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With this much free space, a node is checked less often. No server writes that much in between.
 const CALM_FREE_BYTES: u64 = 8 << 30;
 /// Longest wait for a server's reply.
@@ -33,106 +30,93 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Operation and node.
 type Key = (String, String);
 
+type LocalWrites = Box<dyn Fn(&str, &str) -> Vec<StrayRows> + Send + Sync>;
+
 /// The guards of this host.
-#[derive(Debug)]
 pub struct WalGuards {
-    config: Arc<AgentConfig>,
     observed: Mutex<HashMap<Key, KeptWal>>,
+    local_writes: LocalWrites,
 }
 
 impl WalGuards {
-    /// Starts empty; [`WalGuards::run`] finds the nodes.
-    pub fn new(config: Arc<AgentConfig>) -> Arc<WalGuards> {
-        Arc::new(WalGuards { config, observed: Mutex::default() })
-    }
-
     /// What the operation's slots retain on a node, as last observed.
     pub fn last_observed(&self, operation: &str, node: &str) -> Option<KeptWal> {
-        let observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = lock(&self.observed);
         observed.get(&(operation.to_owned(), node.to_owned())).cloned()
     }
 
     /// The same for all nodes, each with its operation.
     pub fn all_seen(&self) -> Vec<(String, KeptWal)> {
-        let observed = self.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = lock(&self.observed);
         observed.iter().map(|((operation, _), kept)| (operation.clone(), kept.clone())).collect()
     }
 
-    /// Monitors the nodes of all records until it is cancelled. `local_writes` returns the known local writes
-    /// for an operation and a node.
-    pub async fn run(
-        self: Arc<WalGuards>,
-        local_writes: impl Fn(&str, &str) -> Vec<StrayRows> + Clone + Send + Sync + 'static,
-        ended: CancellationToken,
-    ) {
-        // An unreachable server must not keep the others from being monitored.
-        let mut tasks: HashMap<Key, tokio::task::JoinHandle<()>> = HashMap::new();
-        while !ended.is_cancelled() {
-            tasks.retain(|_, task| !task.is_finished());
-            for key in records::list::<GuardedSlots>(&self.config.state_dir) {
-                let (guards, ended, of) = (self.clone(), ended.clone(), key.clone());
-                let local_writes = local_writes.clone();
-                tasks.entry(key).or_insert_with(|| {
-                    tokio::spawn(async move {
-                        let (report, failure) = watch::channel(String::new());
-                        tokio::select! {
-                            () = ended.cancelled() => {}
-                            () = guards.watch(&of, local_writes, failure) => {}
-                            () = trailing_slots::watch(&guards.config.state_dir, &of.0, &of.1, report) => {}
-                        }
-                    })
-                });
-            }
-            let _ = ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
-        }
+    /// Monitors the nodes of all records. `local_writes` returns the known local writes for an operation and a node.
+    pub fn start(host: &Scope, local_writes: LocalWrites) -> Arc<WalGuards> {
+        let guards = Arc::new(WalGuards { observed: Mutex::default(), local_writes });
+        let all = guards.clone();
+        host.for_each::<GuardedSlots>(move |scope| {
+            let guards = all.clone();
+            let (failure, trailing_failure) = watch::channel(String::new());
+            scope.spawn(&table::WAL_GUARD, move |scope| Guard {
+                guards: guards.clone(),
+                key: (scope.operation.clone(), scope.name.clone()),
+                scope,
+                trailing_failure: trailing_failure.clone(),
+                session: None,
+                estimator: RateEstimator::default(),
+                started: Instant::now(),
+            });
+            scope
+                .repeat(&table::TRAILING_SLOTS, move |scope| maintain_trailing_slots(scope, failure.clone()));
+        });
+        guards
+    }
+}
+
+async fn maintain_trailing_slots(scope: Scope, failure: watch::Sender<String>) -> Result<()> {
+    let result = trailing_slots::maintain(&scope.config.state_dir, &scope.operation, &scope.name).await;
+    failure.send_replace(result.as_ref().err().map(ToString::to_string).unwrap_or_default());
+    result
+}
+
+/// The guard of one node.
+struct Guard {
+    guards: Arc<WalGuards>,
+    scope: Scope,
+    key: Key,
+    trailing_failure: watch::Receiver<String>,
+    session: Option<Session>,
+    estimator: RateEstimator,
+    started: Instant,
+}
+
+#[async_trait]
+impl Task for Guard {
+    async fn round(&mut self) -> Result<()> {
+        let Some(record) = self.scope.load::<GuardedSlots>()? else { return Ok(()) };
+        let observation = observe(&mut self.session, &record).await;
+        let mut retained = describe(&record, &observation, &mut self.estimator, self.started.elapsed());
+        retained.trailing_failure.clone_from(&self.trailing_failure.borrow());
+        lock(&self.guards.observed).insert(self.key.clone(), retained);
+        let (space, reading) = observation.map_err(StepError::unspecified)?;
+        let reading = reading.map_err(|why| StepError::new(Code::ServerDown, why))?;
+        let rows = (self.guards.local_writes)(&self.key.0, &self.key.1);
+        release(&self.scope.config.state_dir, &self.key, &record, space, &reading, &rows).await?;
+        reading.failure.map_or(Ok(()), Err)
     }
 
-    /// Watches one node as long as it has a record.
-    async fn watch(
-        &self,
-        key: &Key,
-        local_writes: impl Fn(&str, &str) -> Vec<StrayRows>,
-        trailing_failure: watch::Receiver<String>,
-    ) {
-        let state_dir = &self.config.state_dir;
-        let (mut session, mut estimator, started) = (None, RateEstimator::default(), Instant::now());
-        let mut logged = String::new();
-        loop {
-            let problem = match records::load::<GuardedSlots>(state_dir, &key.0, &key.1) {
-                Ok(None) => break,
-                Ok(Some(record)) => {
-                    let observation = observe(&mut session, &record).await;
-                    let mut retained = describe(&record, &observation, &mut estimator, started.elapsed());
-                    retained.trailing_failure.clone_from(&trailing_failure.borrow());
-                    self.observed
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .insert(key.clone(), retained);
-                    match observation {
-                        Ok((space, Ok(reading))) => {
-                            let rows = local_writes(&key.0, &key.1);
-                            release(state_dir, key, &record, space, &reading, &rows)
-                                .await
-                                .err()
-                                .or(reading.failure)
-                        }
-                        Ok((_, Err(why))) | Err(why) => Some(crate::error::StepError::unspecified(why)),
-                    }
-                }
-                Err(error) => Some(error),
-            };
-            let problem = problem.map(|error| error.to_string()).unwrap_or_default();
-            if problem != logged && !problem.is_empty() {
-                let (operation, node) = key;
-                tracing::warn!(operation, node, reason = problem, "could not monitor the retained WAL");
-            }
-            logged = problem;
-            let is_calm = self
-                .last_observed(&key.0, &key.1)
-                .is_some_and(|kept| kept.level == Level::Fine.name() && kept.free_bytes > CALM_FREE_BYTES);
-            tokio::time::sleep(if is_calm { 4 * POLL_INTERVAL } else { POLL_INTERVAL }).await;
-        }
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+    fn next(&self, period: Duration) -> Option<Duration> {
+        let kept = self.guards.last_observed(&self.key.0, &self.key.1);
+        let is_calm =
+            kept.is_some_and(|kept| kept.level == Level::Fine.name() && kept.free_bytes > CALM_FREE_BYTES);
+        Some(if is_calm { 4 * period } else { period })
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        lock(&self.guards.observed).remove(&self.key);
     }
 }
 

@@ -2,45 +2,26 @@
 //! created without being guarded.
 
 use std::path::Path;
-use std::time::Duration;
 
 use pgleap_common::statements::{SPARE_SLOTS, beat, trailed_slot};
 use pgleap_common::stream::Stream;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Side;
-use tokio::sync::watch::Sender;
 
 use super::{GuardedSlots, OwnSlot};
 use crate::deletions::Evidence;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::fence;
 use crate::fence::pause_window;
+use crate::pg::lease::lease_any;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql::{self, literal};
 use crate::state::records;
-use crate::validate::sessions::lease_any;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `max_trail` bounds the WAL that trailing slots retain if nothing advances them.
 const SERVER: &str = "SELECT pg_is_in_recovery() AS standby, \
     current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free, \
     greatest(pg_size_bytes(current_setting('max_wal_size')), pg_size_bytes('1 GB')) AS max_trail";
-
-/// Maintains the slots until the future is dropped. `failure` has the error of the latest round, if any.
-pub async fn watch(state_dir: &Path, operation: &str, node: &str, failure: Sender<String>) {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let reason = maintain(state_dir, operation, node)
-            .await
-            .err()
-            .map(|error| error.to_string())
-            .unwrap_or_default();
-        if failure.send_replace(reason.clone()) != reason && !reason.is_empty() {
-            tracing::warn!(operation, node, reason, "could not maintain the trailing slots");
-        }
-    }
-}
 
 /// Drops the trailing slots that are of no use, and copies the slots that are being read and have none.
 pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<()> {

@@ -393,33 +393,6 @@ fn slots_of_node_open_to_clients_are_never_advanced() {
     });
 }
 
-/// Between the comparison of the tables and the fence.
-#[test]
-fn table_created_during_switchover_preparation_stops_switchover() {
-    scenario("crash::table_created_during_switchover_preparation_stops_switchover", async || {
-        let pair = Pair::new(15, 18).await;
-        let token = pair.token();
-        pair.arm(&token, Side::Old).await.unwrap();
-        pair.old.sql("app", "CREATE TABLE late (x int PRIMARY KEY)");
-        let refused = pair.fence(&token, 600_000).await.unwrap_err();
-        assert!(
-            refused.is(Code::AttemptTablesDiffer) && refused.message.contains("database \"app\" of node old"),
-            "{refused}"
-        );
-        assert!(!is_kept_out(&pair.old.node).await, "the fence is lifted again");
-        pair.abort(&token, Side::New, Side::Old).await.unwrap();
-        pair.abort(&token, Side::Old, Side::Old).await.unwrap();
-        // Rewriting a table, or creating an unlogged table or an index, does not count.
-        pair.old.sql("app", "DROP TABLE late");
-        let token = pair.token();
-        pair.arm(&token, Side::Old).await.unwrap();
-        for beside in ["CREATE UNLOGGED TABLE beside (x int)", "VACUUM FULL t", "CREATE INDEX ON t (v)"] {
-            pair.old.sql("app", beside);
-        }
-        pair.fence(&token, 600_000).await.unwrap();
-    });
-}
-
 /// Both clusters failed over during the attempt: it is still aborted, and no client waits indefinitely.
 #[test]
 fn attempt_is_aborted_after_failover_of_both_primaries() {

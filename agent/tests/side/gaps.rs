@@ -1,7 +1,7 @@
 //! The repair of a gap in replication, with DDL that only one of the clusters has.
 
 use pgleap_agent::error::{Code, Result};
-use pgleap_agent::monitor::resync::replication;
+use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::step::of;
 use pgleap_common::statements::ddl::LOST;
 use pgleap_proto::node::Conninfo;

@@ -381,8 +381,14 @@ impl Pair {
 
     pub async fn fence(&self, token: &FencingToken, hold_ms: u64) -> Result<FenceReply> {
         let handover = self.handover.lock().unwrap().clone();
-        let request =
-            FenceRequest { token: None, handover, timeout_ms: 10_000, hold_ms, positions_only: true };
+        let request = FenceRequest {
+            token: None,
+            handover,
+            timeout_ms: 10_000,
+            hold_ms,
+            positions_only: true,
+            takes_changes: true,
+        };
         self.sides.fence(token.clone(), request).await
     }
 
@@ -405,6 +411,7 @@ impl Pair {
             sequences: fenced.sequences.clone(),
             sequence_positions: fenced.sequence_positions.clone(),
             handover: fenced.handover.clone(),
+            changes: fenced.changes.clone(),
             timeout_ms: 20_000,
         };
         self.sides.settle(token.clone(), request).await

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use pgleap_agent::monitor::resync::replication;
+use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::pg::sql;
 use pgleap_agent::throughput::{Replication, prefetch, prewarm, settings};
 use pgleap_common::statements::set_subscription;

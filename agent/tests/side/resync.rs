@@ -1,7 +1,7 @@
 //! Tables are recreated on the subscriber while replication continues.
 
 use pgleap_agent::error::{Code, Result};
-use pgleap_agent::monitor::resync::replication;
+use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::report::Reporter;
 use pgleap_agent::resync::Resync;
 use pgleap_agent::validate::request::Compare;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use pgleap_agent::continuity;
 use pgleap_agent::error::{Code, Result};
-use pgleap_agent::monitor::resync::replication;
+use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::pg::data_dir::entries;
 use pgleap_agent::pg::{labels, sql};
 use pgleap_agent::switchover::handover::Background;

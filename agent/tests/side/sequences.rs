@@ -111,11 +111,42 @@ fn switchover_refuses_differing_sequence_definitions() {
         assert_eq!(pair.new.sql("app", "SELECT last_value FROM full_up").trim(), "3", "within bounds");
         let idle = "SELECT last_value, is_called FROM identity_id_seq";
         assert_eq!(pair.new.sql("app", idle), pair.old.sql("app", idle), "the sequence is unused");
-        // Changed after the check: the fence is lifted immediately.
-        pair.old.sql("app", "CREATE SEQUENCE late");
-        let error = pair.fence(&token, 60_000).await.unwrap_err();
-        assert!(error.is(Code::SequencesDiffer), "{error}");
-        switch::assert_open(&pair, Side::Old).await;
+    });
+}
+
+#[test]
+fn ddl_between_the_preparation_and_the_fence_must_have_been_replicated() {
+    scenario("sequences::ddl_between_the_preparation_and_the_fence_must_have_been_replicated", async || {
+        let pair = Pair::new(15, 18).await;
+        for (ddl, undo, code) in [
+            ("CREATE SEQUENCE late", "DROP SEQUENCE late", Code::SequencesDiffer),
+            ("ALTER TABLE t ADD late int", "ALTER TABLE t DROP late", Code::AttemptTablesDiffer),
+            ("CREATE TABLE late (x int PRIMARY KEY)", "DROP TABLE late", Code::AttemptTablesDiffer),
+        ] {
+            let token = pair.token();
+            pair.arm(&token, Side::Old).await.unwrap();
+            pair.old.sql("app", &format!("SET pgleap.local = on; {ddl}"));
+            let error =
+                async { pair.settle(&token, &pair.fence(&token, 60_000).await?).await }.await.unwrap_err();
+            assert!(error.is(code), "{ddl}: {error}");
+            pair.abort(&token, Side::New, Side::Old).await.unwrap();
+            pair.abort(&token, Side::Old, Side::Old).await.unwrap();
+            switch::assert_open(&pair, Side::Old).await;
+            pair.old.sql("app", &format!("SET pgleap.local = on; {undo}"));
+        }
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        pair.old.sql("app", "CREATE TABLE later (x serial PRIMARY KEY); INSERT INTO later DEFAULT VALUES");
+        pair.old.sql(
+            "app",
+            "DROP SEQUENCE down; CREATE SEQUENCE down START 7; SELECT nextval('down'), nextval('down')",
+        );
+        pair.old.sql("app", "CREATE UNLOGGED TABLE beside (x int); INSERT INTO beside VALUES (1)");
+        let fenced = pair.fence(&token, 60_000).await.unwrap();
+        pair.settle(&token, &fenced).await.unwrap();
+        let positions = "SELECT x, s.is_called, d.last_value FROM later, later_x_seq s, down d";
+        assert_eq!(pair.new.sql("app", positions).trim(), "1|t|8");
+        assert!(pair.seal_with(&token, fenced.lsn, true).await.unwrap_err().is(Code::UnloggedTableNotEmpty));
     });
 }
 

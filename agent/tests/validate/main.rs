@@ -19,6 +19,7 @@ use fake::certificates::Authority;
 use pgleap_agent::context::Context;
 use pgleap_agent::error::{Code, Result};
 use pgleap_agent::host::jobs::Jobs;
+use pgleap_agent::pg::lease;
 use pgleap_agent::pg::sql;
 use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
@@ -32,7 +33,6 @@ use pgleap_agent::validate::reader::Reader;
 use pgleap_agent::validate::record::Progress;
 use pgleap_agent::validate::run::Comparison;
 use pgleap_agent::validate::scope::Scope;
-use pgleap_agent::validate::sessions;
 use pgleap_agent::validate::side::{Local, Side, Source};
 use pgleap_common::tls::Role;
 use pgleap_proto::agent::{

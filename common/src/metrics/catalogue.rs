@@ -58,7 +58,18 @@ pub const COORDINATOR: &[Metric] = &[
     (
         "pgleap_operation_problems",
         "cluster, kind",
-        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, conflicts, disk, vacuum, slots-released, unknown",
+        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, conflicts, disk, vacuum, slots-released, task, unknown",
+    ),
+    (
+        "pgleap_task_last_success_timestamp_seconds",
+        "cluster, host, subject, task",
+        "When a background task of an agent last completed a round",
+    ),
+    ("pgleap_task_last_error_timestamp_seconds", "cluster, host, subject, task", "When it last failed"),
+    (
+        "pgleap_task_failures",
+        "cluster, host, subject, task",
+        "Number of its rounds that have failed since the last success",
     ),
     ("pgleap_write_owner", "cluster, side", "1 for the cluster that accepts writes: old or new"),
     ("pgleap_reads_new_side_ratio", "cluster", "Fraction of reads sent to the new cluster, from 0 to 1"),

@@ -24,18 +24,8 @@ pub const LOADING_LSN: &str = "FFFFFFFF/FFFFFFFF";
 pub const COMPARE: &str = "COMPARE";
 /// The tag of a row that stands for a gap in replication.
 pub const GAP: &str = "GAP";
-/// The tag with which an agent reports a gap that it has repaired.
-pub const REPAIRED: &str = "REPAIRED";
 /// The outcome of a statement that the subscriber has received, and the publisher no longer has.
 pub const LOST: &str = "failed: the publisher lost it in a failover";
-/// The tag with which an agent reports an idle slot that it has recreated.
-pub const SLOT: &str = "SLOT";
-/// The tag with which an agent reports an object that endangers replication.
-pub const HAZARD: &str = "HAZARD";
-/// The tag with which an agent reports a handover that it cannot prepare or complete.
-pub const HANDOVER: &str = "HANDOVER";
-/// The tag with which an agent reports functions that it cannot migrate.
-pub const MIGRATION: &str = "MIGRATION";
 
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
@@ -155,7 +145,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{name}", r"{identifier}(?:\s*\.\s*{identifier})*")
         .replace("{identifier}", IDENTIFIER)
         .replace("{unusable}", identity::UNUSABLE)
-        .replace("{later}", &MAX_INLINE_BYTES.to_string())
+        .replace("{later}", &crate::failpoint::threshold("large-table", MAX_INLINE_BYTES).to_string())
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
         .replace("{loading_lsn}", &list(&[LOADING_LSN]))
         .replace("{version}", &VERSION.to_string())

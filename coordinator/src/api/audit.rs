@@ -93,6 +93,7 @@ audited! {
     ValidateRequest: |_| "validate", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
+    pgleap_proto::fleet::DdlRequest: |_| "ddl", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.action(), r.id).to_lowercase();
     ThrottleRequest: |_| "throttle", |r: &Self| r.name.clone(), |r: &Self| format!("{} bytes/s", r.bytes_per_second);
     CancelRequest: |_| "cancel", |r: &Self| r.name.clone(), @request_id;
     RetryRequest: |_| "retry", |r: &Self| r.name.clone(), @request_id;

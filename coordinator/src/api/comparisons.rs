@@ -1,10 +1,9 @@
 //! Blockers of a switchover: differences in schemas and rows. A comparison without a complete result is a
 //! blocker too.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use pgleap_common::statements::ddl::COMPARE;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::Blocker;
 use pgleap_proto::traffic::{Comparison, ObserveRequest};
@@ -14,7 +13,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::blockers::{MAX_ITEMS, blocker, first_items};
 use super::diff::{Compared, NotCompared};
-use crate::driver::{observe, observe_with};
+use crate::driver::{observe, observe_with, wait_until_applied};
 use pgleap_core::apply_health::DDL;
 use pgleap_core::definitions::{Class, Difference, accept};
 use pgleap_core::plan::TrafficTopology;
@@ -29,19 +28,43 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the comparisons of rewritten tables.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a difference of the schemas is checked again.
+const MAX_RECHECKS: u32 = 2;
 /// Longest description of one object.
 const DESCRIPTION_BYTES: usize = 150;
 /// How long the status shows the result of a schema comparison.
 pub(super) const SCHEMA_TTL: Duration = Duration::from_secs(3600);
 
 impl Api {
-    /// Compares the schemas, and saves the blockers for the status.
+    /// Compares the schemas, and saves the blockers for the status. `rechecks` says whether a result needs confirmation.
     pub(super) async fn compare_schemas(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
+        rechecks: &(dyn Fn(&Compared) -> bool + Sync),
     ) -> Result<Compared, NotCompared> {
-        let compared = self.compare_definitions(operation, topology).await;
+        let mut compared = self.compare_definitions(operation, topology).await;
+        for _ in 0..MAX_RECHECKS {
+            let Ok(earlier) = &compared else { break };
+            let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
+            if !rechecks(earlier)
+                || earlier.left_out > 0
+                || wait_until_applied(
+                    &self.agents,
+                    subscriber,
+                    (&operation.plan.traffic, &[]),
+                    Instant::now(),
+                )
+                .await
+                .is_err()
+            {
+                break;
+            }
+            // An application's DDL is always on its way. An object that was equal once has no lasting difference.
+            let known: HashSet<_> = earlier.differences.iter().map(|one| one.object.clone()).collect();
+            compared = self.compare_definitions(operation, topology).await;
+            compared.iter_mut().for_each(|now| now.differences.retain(|one| known.contains(&one.object)));
+        }
         let plan = &operation.plan;
         let blockers = evaluate_schemas(compared.clone(), &plan.cluster, plan.records_schema(), &[]);
         self.schemas.put(&schema_key(operation), blockers);
@@ -69,7 +92,11 @@ impl Api {
         if accepted.iter().any(|value| value == DDL) {
             return Vec::new();
         }
-        let compared = self.compare_schemas(operation, topology).await;
+        let plan = &operation.plan;
+        let blocks = |found: &Compared| {
+            !evaluate_schemas(Ok(found.clone()), &plan.cluster, plan.records_schema(), accepted).is_empty()
+        };
+        let compared = Box::pin(self.compare_schemas(operation, topology, &blocks)).await;
         if let Err(NotCompared { error, .. }) = &compared {
             tracing::warn!(operation = operation.id, %error, "could not compare the schemas before a switchover");
         }
@@ -143,12 +170,12 @@ impl Api {
                 let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint("Try again.");
                 return Err(blocker(error, Some(DIFFERING_ROWS), Vec::new()));
             };
-            Ok(reply.ddl.into_iter().filter(|left| left.tag == COMPARE).collect::<Vec<_>>())
+            Ok(reply.all_conditions().into_iter().filter(|one| one.is_comparison()).collect::<Vec<_>>())
         };
         let (mut pending, deadline) = (poll().await?, Instant::now() + COMPARISON_TIMEOUT);
         while !pending.is_empty() {
             if Instant::now() >= deadline {
-                let tables = pending.iter().map(|one| format!("{}: {}", one.database, one.object));
+                let tables = pending.iter().map(|one| format!("{}: {}", one.database, one.subject));
                 let message = "tables rewritten by DDL are still being compared";
                 let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint(format!(
                     "Try again when \"pgleap status {}\" no longer lists them.",
@@ -158,7 +185,7 @@ impl Api {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             let current = poll().await?;
-            pending.retain(|one| current.contains(one));
+            pending.retain(|one| current.iter().any(|other| other.is_same(one)));
         }
         Ok(())
     }

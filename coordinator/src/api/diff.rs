@@ -80,7 +80,7 @@ impl Api {
         let topology = comparable(operation).map_err(precondition)?;
         // Write the audit entry first. If that fails, show nothing.
         self.audit.done(caller).await?;
-        let compared = self.compare_schemas(operation, &topology).await;
+        let compared = self.compare_schemas(operation, &topology, &|_| false).await;
         let Compared { differences, unexplained, left_out } =
             compared.map_err(|failure| precondition(failure.error))?;
         let mut reply = DiffReply {

@@ -5,7 +5,9 @@ use pgleap_proto::fleet::OperationStatus;
 
 use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
-use pgleap_core::apply_health::{CONFLICTS, DDL, Follower, Kind, Problem, left_ddl, problems, time_to_apply};
+use pgleap_core::apply_health::{
+    CONFLICTS, DDL, Follower, Kind, Problem, of_condition, problems, time_to_apply,
+};
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Lifecycle};
 
@@ -42,9 +44,11 @@ pub(super) fn certain_problems(
     let mut found = problems(follower, subscriber, time_to_apply(&operation.plan.traffic));
     // The publisher's agent writes the heartbeat. Without it, the age of the newest applied change is unknown.
     let has_heartbeat = observation(side.other()).is_some();
-    let of_publisher =
-        observation(side.other()).into_iter().filter(|reply| !reply.fenced).flat_map(|reply| &reply.ddl);
-    found.extend(of_publisher.map(|report| left_ddl(follower, report)));
+    let of_publisher = observation(side.other())
+        .into_iter()
+        .filter(|reply| !reply.fenced)
+        .flat_map(|reply| reply.all_conditions());
+    found.extend(of_publisher.map(|condition| of_condition(follower, &condition)));
     found.retain(|problem| problem.certain && (has_heartbeat || problem.kind != Kind::Slow));
     found
 }

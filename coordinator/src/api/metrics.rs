@@ -82,6 +82,16 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     for (kind, number) in problems {
         page.set("pgleap_operation_problems", &[cluster, ("kind", kind)], number);
     }
+    for task in &operation.tasks {
+        let labels = [cluster, ("host", &task.host), ("subject", &task.subject), ("task", &task.name)];
+        page.set("pgleap_task_failures", &labels, f64::from(task.failures));
+        if let Some(at) = timestamp(&task.last_success) {
+            page.set("pgleap_task_last_success_timestamp_seconds", &labels, at);
+        }
+        if let Some(at) = timestamp(&task.last_error_at) {
+            page.set("pgleap_task_last_error_timestamp_seconds", &labels, at);
+        }
+    }
     if let Some(traffic) = &operation.traffic {
         add_traffic(page, cluster, traffic);
     }

@@ -10,6 +10,7 @@ mod configuration;
 mod consents;
 mod control;
 mod databases;
+mod ddl;
 mod deletions;
 mod dependents;
 mod diff;
@@ -21,6 +22,7 @@ mod fleet;
 mod fleet_status;
 mod follower_status;
 mod forecast;
+mod headline;
 mod hold;
 mod inspection;
 mod lag;
@@ -36,6 +38,7 @@ mod routes;
 mod start;
 mod statements;
 mod status;
+mod task_status;
 mod throughput;
 mod traffic;
 mod traffic_status;
@@ -67,13 +70,13 @@ use pgleap_proto::fleet::fleet_server::Fleet;
 use pgleap_proto::fleet::{
     AbandonReply, AbandonRequest, ApplyFleetReply, ApplyFleetRequest, AuditReply, AuditRequest, Blocker,
     CancelReply, CancelRequest, CheckEvent, CheckRequest, CompareStatementsReply, CompareStatementsRequest,
-    ConvertReply, ConvertRequest, DiffReply, DiffRequest, EventsRequest, EvidenceReply, EvidenceRequest,
-    FinishReply, FinishRequest, HeldClients, HoldReply, HoldRequest, LagStatus, ListDeletionsReply,
-    ListDeletionsRequest, OperationEvent, PlanReply, PlanRequest, ProceedReply, ProceedRequest,
-    ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply, SetDatabaseRequest, ShowFleetReply,
-    ShowFleetRequest, StartReply, StartRequest, StartRolloutReply, StartRolloutRequest, StatusReply,
-    StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest, ThrottleReply,
-    ThrottleRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
+    ConvertReply, ConvertRequest, DdlRequest, DiffReply, DiffRequest, EventsRequest, EvidenceReply,
+    EvidenceRequest, FinishReply, FinishRequest, HeldClients, HoldReply, HoldRequest, LagStatus,
+    ListDeletionsReply, ListDeletionsRequest, OperationEvent, PlanReply, PlanRequest, ProceedReply,
+    ProceedRequest, ResyncRequest, RetryReply, RetryRequest, SetDatabaseReply, SetDatabaseRequest,
+    ShowFleetReply, ShowFleetRequest, StartReply, StartRequest, StartRolloutReply, StartRolloutRequest,
+    StatusReply, StatusRequest, SwitchReadsReply, SwitchReadsRequest, SwitchoverReply, SwitchoverRequest,
+    ThrottleReply, ThrottleRequest, TrySwitchoverReply, TrySwitchoverRequest, ValidateEvent, ValidateRequest,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -206,6 +209,15 @@ impl Fleet for Api {
     async fn retry(&self, request: Request<RetryRequest>) -> Result<Response<RetryReply>, Status> {
         let (caller, request) = self.audit.admit(request, CHANGE, "retry an operation").await?;
         let result = self.retry_operation(&caller.peer, request).await;
+        caller.answer(result).await
+    }
+
+    async fn ddl(
+        &self,
+        request: Request<DdlRequest>,
+    ) -> Result<Response<pgleap_proto::agent::DdlReply>, Status> {
+        let (caller, request) = self.audit.admit(request, CHANGE, "show or resolve DDL").await?;
+        let result = self.resolve_ddl(&caller, request).await;
         caller.answer(result).await
     }
 

@@ -135,12 +135,15 @@ impl Api {
             let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
             client_path::add(&mut status, client_path);
             client_path::add_outage(&mut status, operation, &traffic);
+            super::task_status::add(&mut status, operation, &traffic);
+            status.headline = super::headline::headline(&status, operation, &traffic);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
             status.idle &= !is_pending;
             status.code = code_of(operation, &status, &traffic);
             if extent == Extent::Brief {
                 (status.steps, status.phases) = (Vec::new(), Vec::new());
+                status.tasks.clear();
             } else {
                 if extent == Extent::Whole || operation.status == Lifecycle::Running {
                     status.last_time = forecast::last_time(&view.state, operation);

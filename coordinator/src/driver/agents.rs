@@ -10,6 +10,7 @@ use pgleap_proto::Diagnostic;
 use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::databases_client::DatabasesClient;
+use pgleap_proto::agent::tasks_client::TasksClient;
 use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::traffic::throughput_client::ThroughputClient;
 use pgleap_proto::traffic::traffic_client::TrafficClient;
@@ -64,6 +65,8 @@ pub type DatabaseCalls = DatabasesClient<InterceptedService<Link, Caller>>;
 pub type ThroughputCalls = ThroughputClient<InterceptedService<Link, Caller>>;
 /// The calls that move traffic.
 pub type TrafficCalls = TrafficClient<InterceptedService<Link, Caller>>;
+/// The calls that concern background tasks.
+pub type TaskCalls = TasksClient<InterceptedService<Link, Caller>>;
 
 /// Tells whether a connection is closed. It never opens again then.
 pub type IsClosed = Box<dyn Fn() -> bool + Send + Sync>;
@@ -142,6 +145,13 @@ impl Agents {
     ) -> Result<AgentCalls, Unreachable> {
         let link = self.link(host, address).await?;
         let client = AgentClient::with_interceptor(link, self.caller(meant));
+        Ok(client.max_decoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
+    /// A client for the agent's background tasks. Any other agent than the one now in the log refuses it.
+    pub async fn tasks(&self, host: &str, address: &str) -> Result<TaskCalls, Unreachable> {
+        let meant = self.raft.latest().state.agents.get(host).map(Meant::from);
+        let client = TasksClient::with_interceptor(self.link(host, address).await?, self.caller(meant));
         Ok(client.max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 

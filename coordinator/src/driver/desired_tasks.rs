@@ -22,6 +22,8 @@ pub(super) enum TaskKind {
     EarlyWatch,
     /// Monitor the disk space that the operation's slots use.
     Wal,
+    /// Collect the results and events of the agents' background tasks.
+    AgentTasks,
     /// Notice new, renamed and dropped databases.
     WatchDatabases,
     /// Take a pending database to its next state. A change of any field restarts the task.
@@ -91,6 +93,9 @@ pub(super) fn desired_tasks(
     // WAL also piles up while the operation is stopped.
     if operation.is_upgrading() && !guarded_nodes(operation).is_empty() {
         desired_tasks.jobs.push(TaskKind::Wal);
+    }
+    if desired_tasks.jobs.iter().any(|job| matches!(job, TaskKind::Wal | TaskKind::Watch)) {
+        desired_tasks.jobs.push(TaskKind::AgentTasks);
     }
     desired_tasks
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use pgleap_proto::Diagnostic;
-use pgleap_proto::agent::{LogLine, Progress};
+use pgleap_proto::agent::{LogLine, Progress, TaskState};
 use pgleap_proto::traffic::{KeptWal, ObserveReply, RouteReadsReply};
 use tokio::sync::broadcast;
 use tokio::time::Instant;
@@ -74,6 +74,8 @@ pub struct TrafficNow {
     /// Why a failover is not adopted, with the operation's `status_since` at the time. An operation that is ready
     /// for switchover stops instead.
     pub adoption_error: Option<(Timestamp, Diagnostic)>,
+    /// The background tasks of the agents that responded to the last poll.
+    pub tasks: std::sync::Arc<[TaskState]>,
     /// How old all of this is.
     pub freshness: Freshness,
 }

@@ -13,6 +13,7 @@
 
 mod admit;
 mod agent_handshake;
+mod agent_tasks;
 mod agents;
 mod apply_check;
 mod backoff;
@@ -334,6 +335,7 @@ impl Driver {
             }
             TaskKind::WatchDatabases => Box::pin(databases::watch(context)),
             TaskKind::Database { slot, .. } => Box::pin(databases::advance(context, slot.clone())),
+            TaskKind::AgentTasks => Box::pin(agent_tasks::run(context)),
             TaskKind::Wal => Box::pin(WalTask { context }.run()),
         })
     }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use pgleap_core::format::{self, labelled};
 use pgleap_core::state::Operation;
 use pgleap_core::state::audit::{ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, VALIDATED};
-use pgleap_core::state::events::{EVENTS_KEPT, Event};
+use pgleap_core::state::events::{AGENT_EVENTS_KEPT, EVENTS_KEPT, Event, OF_AGENT};
 use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::step::output::Kind;
 
@@ -73,6 +73,7 @@ impl Report {
         if actions.len() >= ACTIONS_KEPT
             && actions.first().is_some_and(|oldest| oldest.at >= operation.started_at)
             || operation.events.iter().count() >= EVENTS_KEPT
+            || operation.events.iter().filter(|event| event.kind == OF_AGENT).count() >= AGENT_EVENTS_KEPT
         {
             summary.push((
                 "Incomplete",

@@ -235,6 +235,7 @@ impl State {
             | Command::StepStarted { .. }
             | Command::StepFinished { .. }
             | Command::StepBlocked { .. }
+            | Command::AgentActed { .. }
             | Command::SlotsReleased { .. }
             | Command::ChangeDatabase { .. }
             | Command::ExcludeDatabases { .. }

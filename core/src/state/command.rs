@@ -227,6 +227,15 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
         takeover: super::Takeover,
     },
+    /// Records what an agent has done without a request. An event that is known already is ignored.
+    AgentActed {
+        /// The operation.
+        operation: String,
+        /// The agent's host.
+        host: String,
+        /// The events, the oldest first.
+        events: Vec<pgleap_proto::agent::AgentEvent>,
+    },
     /// Adds poolers and balancers, and removes others.
     ChangeRoutes {
         /// The operation.
@@ -450,6 +459,7 @@ impl Command {
             {
                 15
             }
+            Command::AgentActed { .. } => 16,
             Command::ChangeRoutes { change, .. } if change.has_balancer_on_new() => 15,
             Command::StartOperation { plan, .. }
             | Command::StartRehearsal { plan, .. }

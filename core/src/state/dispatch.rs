@@ -57,6 +57,7 @@ impl State {
             | Command::TakeBack { operation, .. }
             | Command::SwitchoverServed { operation, .. }
             | Command::SwitchoverDone { operation, .. }
+            | Command::AgentActed { operation, .. }
             | Command::SlotsReleased { operation, .. }
             | Command::ChangeDatabase { operation, .. }
             | Command::ExcludeDatabases { operation, .. }

@@ -6,19 +6,24 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use pgleap_proto::Diagnostic;
+use pgleap_proto::agent::AgentEvent;
 use serde::{Deserialize, Serialize};
 
 use crate::codes::{Occasion, shown, specific};
 
 /// Events kept for one operation.
 pub const EVENTS_KEPT: usize = 2000;
+/// Of those, the events of agents. An application can cause any number, which must not displace the others.
+pub const AGENT_EVENTS_KEPT: usize = 500;
+/// The kind of these events.
+pub const OF_AGENT: &str = "agent";
 
 /// One thing that happened.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// Index of the log entry that caused it.
     pub index: u64,
-    /// When, by the clock of the coordinator that proposed the entry.
+    /// When, by the clock of the coordinator that proposed the entry, or of the agent that acted.
     pub at: Timestamp,
     /// Who caused it.
     pub by: String,
@@ -54,6 +59,29 @@ impl Events {
         self.0.push_back(Arc::new(event));
     }
 
+    /// Appends the event of an agent, which repeats it until it learns that the log has it.
+    pub(super) fn push_of_agent(&mut self, index: u64, host: &str, event: &AgentEvent) {
+        let by = format!("agent {host}");
+        let at = Timestamp::from_microsecond(event.at_us).unwrap_or_default();
+        if self.iter().any(|known| known.at == at && known.by == by) {
+            return;
+        }
+        let mut own = self.0.iter().enumerate().rev().filter(|(_, known)| known.kind == OF_AGENT);
+        if let Some((oldest, _)) = own.nth(AGENT_EVENTS_KEPT - 1) {
+            self.0.remove(oldest);
+        }
+        let message = event.message.clone();
+        self.push(Event {
+            index,
+            at,
+            by,
+            step: String::new(),
+            kind: OF_AGENT.to_owned(),
+            message,
+            diagnostic: None,
+        });
+    }
+
     /// Whether events may have been dropped.
     pub fn is_full(&self) -> bool {
         self.0.len() >= EVENTS_KEPT
@@ -83,5 +111,21 @@ impl Events {
     /// All events, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.0.iter().map(Arc::as_ref)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_of_agents_are_recorded_once_and_displace_no_others() {
+        let stored = r#"[{"index":1,"at":"2026-01-01T00:00:00Z","by":"a","step":"","kind":"switchover","message":""}]"#;
+        let mut events: Events = serde_json::from_str(stored).unwrap();
+        for at_us in (0..600).chain(590..600) {
+            events.push_of_agent(2, "n1", &AgentEvent { at_us, message: String::new() });
+        }
+        assert_eq!(events.iter().next().unwrap().kind, "switchover");
+        assert!(events.iter().skip(1).map(|event| event.at.as_microsecond()).eq(100..600));
     }
 }

@@ -177,6 +177,10 @@ pub(super) fn apply(
                 .map_err(|why| rejected(operation, why))?;
             Reply::Accepted
         }
+        (_, C::AgentActed { host, events, .. }) if operation.is_active() => {
+            events.iter().for_each(|event| operation.events.push_of_agent(entry.position.index, host, event));
+            Reply::Accepted
+        }
         (_, C::ExcludeDatabases { pattern, is_excluded, .. }) if operation.is_upgrading() => {
             operation.traffic.databases.excluded.remove(pattern);
             operation.traffic.databases.excluded.extend(is_excluded.then(|| pattern.clone()));

@@ -23,7 +23,8 @@ use pgleap_common::metrics::Page;
 use pgleap_proto::bounds::{MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE};
 
 use super::super::health::{HealthCheck, Verdict, evaluate};
-use super::super::nodes::{MonitoredNode, NodeMonitors};
+use super::super::node::MonitoredNode;
+use super::super::nodes::NodeMonitors;
 use super::bounds::Bounds;
 use crate::host::clock::now_us;
 

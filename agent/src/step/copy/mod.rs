@@ -20,8 +20,8 @@ pub use schema::CopySchemaStep;
 
 use super::Probe;
 use crate::context::Context;
-use crate::copy::is_transient;
 use crate::copy::source::Source;
+use crate::error::retry::Failures;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::fence::schedulers;
 use crate::host::mounts;
@@ -33,8 +33,6 @@ use crate::wait::Wait;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// An error that a crash may or may not have caused ends the step when it occurs this often in a row.
-const MAX_FAILURES: u32 = 3;
 
 /// On the command line, so that they end with the server. None of them endangers the data in a crash.
 const SETTINGS: [(&str, &str); 12] = [
@@ -175,10 +173,9 @@ impl<'a> Request<'a> {
 
     /// Repeats the work until the agents, the servers and the network are back.
     async fn persist<F: Future<Output = Result<()>>>(&self, attempt: impl Fn() -> F) -> Result<()> {
-        let (mut failures, mut last) = (0, String::new());
+        let (mut failures, mut last) = (Failures::default(), String::new());
         while let Err(error) = Box::pin(attempt()).await {
-            failures = if is_transient(&error) { 0 } else { failures + 1 };
-            if failures == MAX_FAILURES || failures > 0 && error.is(Code::CopyFailed) {
+            if !failures.allow_retry(&error) || !error.is_transient() && error.is(Code::CopyFailed) {
                 return Err(error.or_code(Code::CopyFailed));
             }
             if std::mem::replace(&mut last, error.message.clone()) != last {

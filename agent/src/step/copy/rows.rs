@@ -6,13 +6,14 @@ use async_trait::async_trait;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{CatchUp, DatabaseSlot, LogicalCopy, Output};
 
-use super::{MAX_FAILURES, Request};
+use super::Request;
 use crate::context::Context;
 use crate::continuity::permit;
 use crate::copy::meter::{Amount, Meter};
 use crate::copy::source::Source;
 use crate::copy::target::Target;
 use crate::copy::wave::Wave;
+use crate::error::retry::MAX_FAILURES;
 use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::migration;
 use crate::pg::ctl::{self, StopMode};

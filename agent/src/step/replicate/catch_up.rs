@@ -208,6 +208,10 @@ impl CatchUpStep {
             {
                 failures = self.failures().await?;
             }
+            if now.slots.iter().any(|slot| !slot.active) && resync(cx, &params).has_deferred_ddl().await? {
+                failures = self.failures().await?;
+                missing_worker.restart();
+            }
             self.check_failures(&failures, &log).await?;
             match self.without_worker(&log).await? {
                 None => {
@@ -243,7 +247,7 @@ impl CatchUpStep {
     }
 }
 
-/// Repairs gaps, and copies the tables whose DDL could not be replayed. No monitor runs yet that would do so.
+/// Repairs gaps, and copies the tables whose DDL could not be replayed.
 fn resync<'a>(cx: &'a Context, params: &'a Validate) -> Resync<'a> {
     let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
     Resync { compare, params }

@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use pgleap_proto::step::{Output, StageBalancer};
 use pgleap_proto::traffic::Balancer;
 
+use crate::balancer;
 use crate::context::Context;
 use crate::error::required;
 use crate::error::{Code, Result, StepError};
-use crate::monitor::reads::balancer;
 use crate::step::{Probe, Step};
 
 /// See [`StageBalancer`].

@@ -18,8 +18,8 @@ pub use statistics::analyze;
 use crate::error::{Result, StepError, WithContext};
 use crate::globals;
 use crate::pg::ddl::{self, Installed};
+use crate::pg::lease::lease;
 use crate::pg::sql::{self, Session, ident, literal};
-use crate::validate::sessions::lease;
 use crate::wait::Wait;
 
 /// They have to fit into one message.

@@ -5,7 +5,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Cluster;
 
 use crate::error::{Result, WithContext};
-use crate::validate::sessions::lease;
+use crate::pg::lease::lease;
 
 /// Tables that have rows and no statistics, or have changed by a fifth. Parents come last, with their children's new sizes.
 const STALE: [&str; 2] = [

@@ -41,6 +41,8 @@ pub(super) struct Participants {
     pub(super) poolers: Vec<AgentConnection>,
     /// The target needs only the positions of the sequences; an older agent needs their names again.
     pub(super) positions_only: bool,
+    /// The target can follow DDL that has run since the preparation.
+    pub(super) takes_changes: bool,
     /// The source can be sealed while the target's apply workers exist; an older agent waits for their end.
     pub(super) workers_may_linger: bool,
     /// What the two primaries have agreed to hand over.
@@ -90,6 +92,7 @@ impl Attempt<'_> {
             target,
             poolers,
             positions_only: false,
+            takes_changes: false,
             workers_may_linger: false,
             handover: None,
         })
@@ -120,6 +123,7 @@ impl Attempt<'_> {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
                 participants.positions_only = reply.takes_positions;
+                participants.takes_changes = reply.takes_changes;
                 if source.handover.is_some() && reply.handover.is_none() {
                     notes.push("no slot, subscription or job is handed over, because the target's agent is of an earlier release".into());
                 }

@@ -13,20 +13,18 @@ use std::time::Duration;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
+use pgleap_proto::traffic::Cluster;
 
-use super::nodes::MonitoredNode;
-use super::primaries::STALE_US;
-use super::sampler::Sample;
-use crate::config::AgentConfig;
 use crate::error::Result;
 use crate::fence;
 use crate::fence::hold;
 use crate::host::clock::now_us;
+use crate::monitor::node::MonitoredNode;
+use crate::monitor::primaries::STALE_US;
+use crate::monitor::sampler::Sample;
 use crate::pg::{sql, subscription_owner};
 use crate::state::records::{self, Guarded};
 
-/// Time between two checks of the newest sample.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for terminating the clients' sessions.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,35 +45,12 @@ fn wanted(side: Side, sample: &Sample, now_us: i64) -> Option<Action> {
     }
 }
 
-/// Guards one node until its record is removed.
-pub(super) async fn guard(monitored: Arc<MonitoredNode>, operation: String, config: Arc<AgentConfig>) {
-    let mut last_logged = String::new();
-    loop {
-        if let Some(action) = monitored.sample().and_then(|sample| wanted(monitored.side, &sample, now_us()))
-        {
-            let done = perform(action, &monitored, &operation, &config).await;
-            let problem = done.map_or_else(|error| error.to_string(), |()| String::new());
-            if problem != last_logged && !problem.is_empty() {
-                tracing::error!(
-                    node = monitored.name(),
-                    reason = problem,
-                    "could not fence or open a promoted standby"
-                );
-            }
-            last_logged = problem;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn perform(
-    action: Action,
-    monitored: &MonitoredNode,
-    operation: &str,
-    config: &AgentConfig,
-) -> Result<()> {
-    let node = monitored.record.node.clone().unwrap_or_default();
-    let _held = hold(&node).await;
+pub(super) async fn round(monitored: Arc<MonitoredNode>) -> Result<()> {
+    let Some(action) = monitored.sample().and_then(|sample| wanted(monitored.side, &sample, now_us())) else {
+        return Ok(());
+    };
+    let MonitoredNode { node, config, cluster: Cluster { operation, .. }, .. } = &*monitored;
+    let _held = hold(node).await;
     // The undo of the record opens the node under the same lock. After that the node must not be fenced.
     if records::load::<KeepTraffic>(&config.state_dir, operation, &node.name)?
         .is_none_or(|record| record.leader)
@@ -84,23 +59,18 @@ async fn perform(
     }
     match action {
         Action::Fence => {
-            tracing::warn!(
-                node = node.name,
-                operation,
-                "fencing a promoted standby, because the other cluster accepts writes"
-            );
             // Written first: a fence without a record would stay forever.
             records::save(&config.state_dir, operation, &node.name, &Guarded {})?;
             // A subscription that an older agent created must keep applying behind the fence.
-            if let Some(cluster) = &monitored.record.cluster {
-                let name = if monitored.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-                subscription_owner::bring_over(&node, &sql::connect_any(&node).await?, name).await?;
-            }
+            subscription_owner::bring_over(node, &sql::connect_any(node).await?, monitored.subscription())
+                .await?;
             // A step may have been faster, and its fence admits the other cluster's subscriptions.
-            if fence::is_fenced(&node).await? {
+            if fence::is_fenced(node).await? {
                 return Ok(());
             }
-            fence::prepare(config, &node, operation, &[]).await?.ensure(TERMINATE_TIMEOUT).await.map(drop)
+            fence::prepare(config, node, operation, &[]).await?.ensure(TERMINATE_TIMEOUT).await?;
+            monitored.record_event("fenced it after a promotion, because the other cluster accepts writes");
+            Ok(())
         }
         Action::Lift => {
             // pg_rewind and base backups copy the primary's fence. On a primary's host the file may be shared.
@@ -115,7 +85,7 @@ async fn perform(
             {
                 records::save(&config.state_dir, operation, &node.name, &Guarded {})?;
             }
-            open(&config.state_dir, &node, operation).await.map(drop)
+            open(&config.state_dir, node, operation).await.map(drop)
         }
     }
 }

@@ -6,21 +6,18 @@
 //! nor the copies that PostgreSQL synchronizes.
 
 use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
 
 use pgleap_common::statements::trailed_slot;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
 
-use super::nodes::MonitoredNode;
 use crate::continuity::own_slots;
 use crate::deletions::Evidence;
 use crate::error::{Code, Result, WithContext};
+use crate::monitor::node::MonitoredNode;
 use crate::pg::slots::{self, Slot};
 use crate::pg::sql;
-
-/// Time between two checks of the newest sample.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a slot is stale, on a node that the plan does not name as primary.
 ///
@@ -32,42 +29,22 @@ fn is_stale(slot: &Slot, in_recovery: bool, ended: bool) -> bool {
     ours && if in_recovery { !slot.synced } else { ended }
 }
 
-/// Drops stale slots on one node for as long as the agent watches the node.
-pub(super) async fn watch(monitored: std::sync::Arc<MonitoredNode>) {
-    let node = monitored.record.node.clone().unwrap_or_default();
-    let mut last_logged = String::new();
-    loop {
-        // A sample shows neither trailing slots nor those of pending databases.
-        let present = names(Path::new(&node.data_dir), &monitored.record);
-        let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
-            let is_copy = |name: &String| server.slots.iter().any(|slot| slot.slot == *name && slot.synced);
-            server.in_recovery && !present.is_ok_and(|names| names.iter().all(is_copy))
-        });
-        if has_stale {
-            let problem = match drop_stale(&node, &monitored.record, false).await {
-                Ok(dropped) if dropped.is_empty() => String::new(),
-                Ok(dropped) => {
-                    tracing::warn!(
-                        node = node.name,
-                        ?dropped,
-                        "dropped the replication slots of a former primary"
-                    );
-                    String::new()
-                }
-                Err(error) => error.to_string(),
-            };
-            if problem != last_logged && !problem.is_empty() {
-                tracing::error!(
-                    node = node.name,
-                    reason = problem,
-                    code = %Code::FormerSlotsRemain,
-                    "could not drop the replication slots of a former primary"
-                );
-            }
-            last_logged = problem;
+pub(super) async fn round(monitored: Arc<MonitoredNode>) -> Result<()> {
+    let node = &monitored.node;
+    // A sample shows neither trailing slots nor those of pending databases.
+    let present = names(Path::new(&node.data_dir), &monitored.record);
+    let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
+        let is_copy = |name: &String| server.slots.iter().any(|slot| slot.slot == *name && slot.synced);
+        server.in_recovery && !present.is_ok_and(|names| names.iter().all(is_copy))
+    });
+    if has_stale {
+        let dropped = drop_stale(node, &monitored.record, false).await;
+        let dropped = dropped.map_err(|error| error.or_code(Code::FormerSlotsRemain))?.join(", ");
+        if !dropped.is_empty() {
+            monitored.record_event(&format!("dropped the replication slots of a former primary: {dropped}"));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// Drops the stale slots on a node that the plan does not name as primary, and returns their names.

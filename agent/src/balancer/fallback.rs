@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::net::TcpStream;
 
-use super::super::health::Fitness;
 use super::haproxy::{LastCheck, ServerStatus};
 
 /// Timeout for connecting to a server. An unreachable host delays the other servers' renewal by this long.
@@ -54,4 +53,36 @@ impl Fallback {
 
 async fn accepts_connections(address: SocketAddr) -> bool {
     matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+}
+
+/// How suitable a node of the write owner is for reads if no node passes its check, best first. It reaches the
+/// balancer's agent through HAProxy, as the reason phrase of status 503.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// A primary that accepts clients.
+    Primary,
+    /// Its lag or its whole state is unknown.
+    Unverified,
+    /// Its lag exceeds a bound.
+    Lagging,
+    /// It is down or fenced.
+    Unfit,
+}
+
+impl Fitness {
+    /// The reason phrase. Agents of other versions read it, so it must not change.
+    pub fn phrase(self) -> &'static str {
+        match self {
+            Fitness::Primary => "Primary",
+            Fitness::Unverified => "Service Unavailable",
+            Fitness::Lagging => "Lagging",
+            Fitness::Unfit => "Unfit",
+        }
+    }
+
+    /// Parses a reason phrase.
+    pub fn of_phrase(phrase: &str) -> Fitness {
+        let known = [Fitness::Primary, Fitness::Lagging, Fitness::Unfit];
+        known.into_iter().find(|fitness| fitness.phrase() == phrase).unwrap_or(Fitness::Unverified)
+    }
 }

@@ -2,24 +2,26 @@
 //! so a reload of HAProxy or a restart of the agent has no lasting effect. It changes only the servers that
 //! its record lists.
 
+mod fallback;
+mod haproxy;
+mod weights;
+
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{self as wire, Balancer, RouteReadsReply, ServerState};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::fallback::Fallback;
-use super::haproxy::{Runtime, ServerStatus};
-use super::weights::{Guard, Server, ceiling, weights, whole};
+use self::fallback::Fallback;
+pub(crate) use self::fallback::Fitness;
+use self::haproxy::{Runtime, ServerStatus};
+use self::weights::{Guard, Server, ceiling, weights, whole};
 use crate::error::{Code, Result, StepError};
 use crate::state::records::{self, KeptBalancer, Record};
-
-/// Time between two checks of the weights.
-pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+use crate::task::{Scope, Task, table};
 
 /// Every task that changes a balancer's record or weights holds this lock: the monitor, the calls and the
 /// steps. The map has the guard of each balancer, by operation and name.
@@ -325,34 +327,38 @@ pub async fn route(
 }
 
 /// Maintains one balancer until its record is removed or the task is cancelled.
-pub(in crate::monitor) async fn maintain(state_dir: &Path, operation: &str, name: &str) {
-    let mut last_logged = String::new();
-    loop {
-        {
-            let mut guards = GUARDS.lock().await;
-            let now = match records::load::<KeptBalancer>(state_dir, operation, name) {
-                Ok(None) => return,
-                Ok(Some(record)) if record.ending => Ok(String::new()),
-                Ok(Some(record)) => {
-                    let guard = guards.entry((operation.to_owned(), name.to_owned())).or_default();
-                    tick(state_dir, operation, &record, guard, true).await.map(|reply| {
-                        if reply.effective_percent == record.percent { String::new() } else { reply.reason }
-                    })
-                }
-                Err(error) => Err(error),
-            };
-            // Logs a change only once, and not four times a second.
-            let now = now.unwrap_or_else(|error| error.to_string());
-            if now != last_logged {
-                if now.is_empty() {
-                    tracing::info!(balancer = name, "reads are distributed as requested");
-                } else {
-                    tracing::warn!(balancer = name, reason = now, "reads are not distributed as requested");
-                }
-                last_logged = now;
-            }
+pub(crate) fn start(host: &Scope) {
+    host.for_each::<KeptBalancer>(|scope| {
+        scope.spawn(&table::BALANCER, |scope| Weights { scope, reason: String::new() })
+    });
+}
+
+struct Weights {
+    scope: Scope,
+    /// Why reads were not distributed as requested in the last round.
+    reason: String,
+}
+
+#[async_trait::async_trait]
+impl Task for Weights {
+    async fn round(&mut self) -> Result<()> {
+        let Scope { config, operation, name, .. } = &self.scope;
+        let mut guards = GUARDS.lock().await;
+        let Some(record) = self.scope.load::<KeptBalancer>()?.filter(|record| !record.ending) else {
+            return Ok(());
+        };
+        let guard = guards.entry((operation.clone(), name.clone())).or_default();
+        // An HAProxy that returns must get its weights at once.
+        let reply = tick(&config.state_dir, operation, &record, guard, true)
+            .await
+            .map_err(|error| error.with_code(Code::ServerDown))?;
+        let reason = if reply.effective_percent == record.percent { String::new() } else { reply.reason };
+        match std::mem::replace(&mut self.reason, reason.clone()) {
+            before if before == reason => {}
+            _ if reason.is_empty() => tracing::info!(balancer = name, "reads are distributed as requested"),
+            _ => tracing::warn!(balancer = name, reason, "reads are not distributed as requested"),
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        Ok(())
     }
 }
 

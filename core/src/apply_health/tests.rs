@@ -1,6 +1,7 @@
 //! Which problems of a subscriber are reported, and which the operator can accept.
 
-use pgleap_proto::traffic::ApplyConflict;
+use pgleap_common::statements::ddl::{COMPARE, GAP, LOST, RESYNC};
+use pgleap_proto::traffic::{ApplyConflict, Condition, LeftDdl};
 
 use super::*;
 
@@ -167,7 +168,7 @@ fn resync_command_is_quoted_for_a_shell() {
 
 #[test]
 fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
-    let ddl = [("shop", COMPARE), ("shop", GAP), ("blog", COMPARE), ("blog", SLOT)]
+    let ddl = [("shop", COMPARE), ("shop", GAP), ("blog", COMPARE), ("blog", "SLOT")]
         .map(|(database, tag)| LeftDdl { database: database.into(), tag: tag.into(), ..LeftDdl::default() });
     let (node, observation) = (Node::default(), ObserveReply { ddl: ddl.into(), ..ObserveReply::default() });
     let found = problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
@@ -181,7 +182,7 @@ fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
 
 #[test]
 fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
-    let ddl = [("CREATE VIEW", LOST), (REPAIRED, "resynchronized public.t")].map(|(tag, reason)| LeftDdl {
+    let ddl = [("CREATE VIEW", LOST), ("REPAIRED", "resynchronized public.t")].map(|(tag, reason)| LeftDdl {
         tag: tag.into(),
         reason: reason.into(),
         ..LeftDdl::default()
@@ -193,4 +194,20 @@ fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
     assert!(lost.certain && lost.needs_attention() && !lost.is_accepted(&[]));
     assert!(repaired.certain && !repaired.needs_attention() && repaired.is_accepted(&[]));
     assert!(repaired.message.ends_with("public.t"), "{}", repaired.message);
+}
+
+#[test]
+fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
+    let failed = Condition::of_command("shop", RESYNC, "public.t".into(), "failed: disk full".into(), true);
+    for observation in [
+        ObserveReply { ddl: vec![failed.released("pgleap_a")], ..ObserveReply::default() },
+        ObserveReply { conditions: vec![failed], ..ObserveReply::default() },
+    ] {
+        let follower = Follower { cluster: "shop", side: Side::New, node: &Node::default() };
+        let found = problems(follower, &observation, MAX_AGE).remove(0);
+        assert!(
+            found.code == Code::TableResyncFailed && found.certain && found.needs_attention(),
+            "{found:?}"
+        );
+    }
 }

@@ -2,18 +2,18 @@
 //! The status shows the result, and a switchover checks it before it pauses clients. What the agent does not
 //! report is unknown, and never counts as a problem.
 
+mod conditions;
+
 use std::time::Duration;
 
 use pgleap_common::quote::{ident, sh};
-use pgleap_common::statements::ddl::{
-    COMPARE, GAP, HANDOVER, HAZARD, LOST, MIGRATION, REPAIRED, RESYNC, SLOT,
-};
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{Blocker, FollowerProblem};
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::{ApplyState, LeftDdl, ObserveReply};
+use pgleap_proto::traffic::{ApplyState, ObserveReply};
 use pgleap_proto::{Code, Diagnostic, Lsn};
 
+pub use self::conditions::of_condition;
 use crate::fleet::TrafficSpec;
 use crate::plan::Side;
 
@@ -78,6 +78,10 @@ pub struct Problem {
     pub database: String,
     /// The table that the server named. Empty: it named none.
     pub table: String,
+    /// The object that it concerns, which need not be a table.
+    pub subject: String,
+    /// When the agent first found it.
+    pub since: Option<jiff::Timestamp>,
     /// What is wrong and where, in words that stay the same while the problem lasts.
     pub message: String,
     /// Lines of the server's log, and numbers.
@@ -166,6 +170,8 @@ impl Problem {
             code: self.code.to_string(),
             database: self.database,
             table: self.table,
+            subject: self.subject,
+            since: self.since.map(|at| at.to_string()).unwrap_or_default(),
             message: self.message,
             evidence: self.evidence,
             cure: self.hint,
@@ -184,14 +190,16 @@ pub fn time_to_apply(traffic: &TrafficSpec) -> Duration {
 /// All problems, by database. `max_age`: how old the newest applied write may be.
 pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Duration) -> Vec<Problem> {
     let applied = observation.apply.iter().flat_map(|state| of_database(follower, state, max_age));
-    let has_gap =
-        |database: &String| observation.ddl.iter().any(|left| left.tag == GAP && left.database == *database);
-    let left = observation.ddl.iter().filter(|left| left.tag != COMPARE || !has_gap(&left.database));
+    let conditions = observation.all_conditions();
+    let has_gap = |database: &str| {
+        conditions.iter().any(|one| one.is(Code::ReplicationGap) && one.database == database)
+    };
+    let shown = conditions.iter().filter(|one| !one.is_comparison() || !has_gap(&one.database));
     let slots = observation
         .without_idle_slot
         .iter()
         .map(|database| no_idle_slot(follower, database, &observation.idle_slot_failure));
-    applied.chain(slots).chain(left.map(|left| left_ddl(follower, left))).collect()
+    applied.chain(slots).chain(shown.map(|one| of_condition(follower, one))).collect()
 }
 
 fn no_idle_slot(follower: Follower<'_>, database: &str, failure: &str) -> Problem {
@@ -201,6 +209,8 @@ fn no_idle_slot(follower: Follower<'_>, database: &str, failure: &str) -> Proble
         certain: !failure.is_empty(),
         database: database.to_owned(),
         table: String::new(),
+        subject: String::new(),
+        since: None,
         message: format!(
             "database \"{database}\": {} has no usable idle slot, so the {} cluster could not replicate from it",
             follower.node.name,
@@ -208,90 +218,6 @@ fn no_idle_slot(follower: Follower<'_>, database: &str, failure: &str) -> Proble
         ),
         evidence: failure.lines().map(str::to_owned).collect(),
         hint: "Fix the cause. The agent then recreates the slot.".to_owned(),
-    }
-}
-
-/// The problem for one report of an agent.
-pub fn left_ddl(follower: Follower<'_>, left: &LeftDdl) -> Problem {
-    let (name, writer) = (&follower.node.name, follower.side.other());
-    let LeftDdl { database, id, tag, object, reason, schema, only_told } = left;
-    // The messages below say so themselves.
-    let reason = reason.trim_start_matches("not replicated: ");
-    let what = if object.is_empty() { tag.clone() } else { format!("{tag} of {object}") };
-    let wait = || "Wait until it has completed.".to_owned();
-    let (kind, code, message, hint) = if tag == HAZARD {
-        let hint = format!("On the {writer} cluster: {}.", reason.trim_end_matches('.'));
-        (Kind::Hazard, Code::ReplicationHazard, format!("hazard to replication: {object}"), hint)
-    } else if tag == HANDOVER || tag == MIGRATION {
-        let code = if tag == HANDOVER { Code::HandoverDelayed } else { Code::MigrationDelayed };
-        (Kind::Hazard, code, format!("{object}: {reason}"), "The agent keeps checking.".to_owned())
-    } else if tag == GAP {
-        let message = format!("replication to {name} has a gap, so its tables are being compared: {object}");
-        (Kind::Gap, Code::ReplicationGap, message, wait())
-    } else if tag == REPAIRED {
-        let message = format!("a gap in replication to {name} was repaired: {reason}");
-        let hint = "If the status lists saved data, search it for lost commits; see docs/deletions.md.";
-        (Kind::Hazard, Code::GapRepaired, message, hint.to_owned())
-    } else if reason == LOST {
-        let table = format!("{}.ddl", ident(schema));
-        let message = format!("{what} reached {name}, but the {writer} cluster lost it in a failover");
-        let hint = format!(
-            "On {name}, in database \"{database}\", after {WRITABLE}: read the statement (SELECT statement FROM \
-             {table} WHERE id = '{id}'), save any rows that depend on it, undo it unless the {writer} cluster has run it again, and then run: \
-             UPDATE {table} SET outcome = 'done' WHERE id = '{id}';"
-        );
-        (Kind::Ddl, Code::DdlLostInFailover, message, hint)
-    } else if tag == SLOT {
-        let message =
-            format!("idle slot \"{object}\" on {name} was dropped or invalidated, and has been recreated");
-        let hint = "Check idle_replication_slot_timeout and max_slot_wal_keep_size.".to_owned();
-        (Kind::Hazard, Code::IdleSlotRecreated, message, hint)
-    } else if tag == COMPARE {
-        let message = format!("table {object} was rewritten, and its rows are being compared");
-        (Kind::Comparing, Code::ResyncInProgress, message, wait())
-    } else if tag == RESYNC && reason.is_empty() {
-        let message = format!("table {object} is being resynchronized on {name}");
-        (Kind::DdlRunning, Code::ResyncInProgress, message, wait())
-    } else if tag == RESYNC {
-        let message = format!("could not resynchronize table {object} on {name}: {reason}");
-        let hint = format!("Fix the cause, and then run \"{}\".", resync(follower, database, object));
-        (Kind::Ddl, Code::TableResyncFailed, message, hint)
-    } else if reason.is_empty() {
-        let message = format!("{name} is still running {what}, which has completed on the {writer} cluster");
-        (Kind::DdlRunning, Code::DdlStillRunning, message, wait())
-    } else if tag == "INSERT" {
-        let message =
-            format!("rows of {object} on the {writer} cluster are not replicated to {name}: {reason}");
-        let hint =
-            format!("Add a primary key to {object} on the {writer} cluster. Its rows are then copied.");
-        (Kind::Ddl, Code::TableNotPublished, message, hint)
-    } else {
-        let table = format!("{}.ddl", ident(schema));
-        let message = format!("{what} ran on the {writer} cluster but not on {name}: {reason}");
-        let hint = if id.is_empty() {
-            format!(
-                "Fix the cause, make the same change on {name} after {WRITABLE}, or undo it on the {writer} \
-                 cluster. The agent checks again within seconds."
-            )
-        } else {
-            format!(
-                "On {name}, in database \"{database}\", after {WRITABLE}: read the statement (SELECT statement \
-                 FROM {table} WHERE id = '{id}'), run it or an equivalent, and then run: UPDATE {table} SET \
-                 outcome = 'done' WHERE id = '{id}';"
-            )
-        };
-        (if *only_told { Kind::Setting } else { Kind::Ddl }, Code::DdlNotReplicated, message, hint)
-    };
-    Problem {
-        kind,
-        code,
-        // The agent's list is up to three seconds old.
-        certain: tag != RESYNC,
-        database: database.clone(),
-        table: String::new(),
-        message: if database.is_empty() { message } else { format!("database \"{database}\": {message}") },
-        evidence: Vec::new(),
-        hint,
     }
 }
 
@@ -307,6 +233,8 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
             certain: true,
             database: database.clone(),
             table: state.table.clone(),
+            subject: state.subscription.clone(),
+            since: None,
             message: format!("{prefix}database \"{database}\": {message}"),
             evidence,
             hint,
@@ -476,12 +404,18 @@ fn failure_hint(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Str
 
 /// A sentence without its first word, "on".
 fn manual_fix(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> String {
-    let Follower { side, node, .. } = follower;
+    let Follower { cluster, side, node } = follower;
     let (table, subscription) = (&state.table, ident(&state.subscription));
     let resumes = "Replication then resumes automatically.";
     let finish_lsn = finish_lsn(state).filter(|_| side == Side::Old);
     let fix = match (cause, finish_lsn) {
-        (Cause::Replay, _) => format!("follow the hint in the server log. {resumes}"),
+        (Cause::Replay, _) => match statement_id(state) {
+            Some(id) => format!(
+                "after {WRITABLE}, fix the cause. Or make the change that \"pgleap ddl show {cluster} {id}\" prints, and \
+                 run \"pgleap ddl done {cluster} {id}\". {resumes}"
+            ),
+            None => format!("follow the hint in the server log. {resumes}"),
+        },
         (Cause::Schema { fix }, _) | (Cause::Possibly { fix }, None) => {
             format!("after {WRITABLE}, {fix}. {resumes}")
         }
@@ -503,6 +437,12 @@ fn manual_fix(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Strin
     format!("{}, in database \"{}\", {fix}", node.name, state.database)
 }
 
+/// The id of the statement at which an apply worker has stopped. The hint comes after any text of the user's.
+fn statement_id(state: &ApplyState) -> Option<&str> {
+    let id = state.error.iter().rev().find_map(|line| line.rsplit_once(".by_hand VALUES ('")?.1.get(..36))?;
+    id.chars().all(|c| c.is_ascii_hexdigit() || c == '-').then_some(id)
+}
+
 /// The finish LSN of the failed transaction. In every language, the error's context is the last line that names
 /// the replication origin (`pg_OID`), and it ends with that LSN.
 fn finish_lsn(state: &ApplyState) -> Option<Lsn> {
@@ -520,5 +460,4 @@ pub fn refusal(found: &[Problem]) -> String {
 }
 
 #[cfg(test)]
-#[path = "apply_health_tests.rs"]
 mod tests;

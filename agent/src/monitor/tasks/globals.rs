@@ -5,19 +5,16 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_common::tls::TlsIdentity;
+use async_trait::async_trait;
 use tokio::time::Instant;
 
-use super::nodes::MonitoredNode;
-use crate::config::AgentConfig;
-use crate::error::{Result, required};
-use crate::fence::pause_window;
+use crate::error::Result;
 use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
+use crate::monitor::node::{MonitoredNode, Source};
 use crate::pg::shared;
 use crate::pg::sql;
+use crate::task::Task;
 
-/// Time between two pulls.
-const PULL_INTERVAL: Duration = Duration::from_secs(1);
 /// With thousands of roles a pull takes long. The next one waits this many times as long, up to
 /// [`MERGE_RETRY_INTERVAL`].
 const BACKOFF_FACTOR: u32 = 20;
@@ -30,71 +27,70 @@ const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The most problems that a node reports.
 const MAX_PROBLEMS: usize = 50;
 
-struct Watch {
-    node: Arc<MonitoredNode>,
-    config: Arc<AgentConfig>,
-    tls: TlsIdentity,
+pub(super) struct Globals {
+    monitored: Arc<MonitoredNode>,
     /// The connection, the result of its last merge, and when that ended.
     last: Option<(Subscriber, Report, Instant)>,
     legacy_done: HashSet<String>,
     /// Whether the operation may have the table `shared`.
     is_legacy: bool,
+    succeeded: Instant,
+    delay: Duration,
 }
 
-pub(super) async fn watch(node: Arc<MonitoredNode>, config: Arc<AgentConfig>, tls: TlsIdentity) {
-    let cluster = node.record.cluster.clone().unwrap_or_default();
-    let Some(home) = globals::home(cluster.databases.iter().map(|one| one.database.as_str())) else { return };
-    let primary = node.record.node.clone().unwrap_or_default();
-    let mut watch =
-        Watch { node: node.clone(), config, tls, last: None, legacy_done: HashSet::new(), is_legacy: true };
-    let (mut succeeded, mut pause) = (Instant::now(), Duration::ZERO);
-    loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, PULL_INTERVAL)).await;
-        // A switchover merges automatically.
-        if pause_window::is_active(&primary) {
-            continue;
+impl Globals {
+    pub fn new(monitored: Arc<MonitoredNode>) -> Globals {
+        Globals {
+            monitored,
+            last: None,
+            legacy_done: HashSet::new(),
+            is_legacy: true,
+            succeeded: Instant::now(),
+            delay: Duration::ZERO,
         }
+    }
+}
+
+#[async_trait]
+impl Task for Globals {
+    async fn round(&mut self) -> Result<()> {
+        let monitored = self.monitored.clone();
+        let Some(home) = globals::home(monitored.databases()) else { return Ok(()) };
         let begun = Instant::now();
-        let mut problems = match watch.pull(home).await {
+        let pulled = self.pull(home).await;
+        self.delay = Duration::ZERO;
+        let mut problems = match &pulled {
             Ok(least) => {
-                (succeeded, pause) =
-                    (Instant::now(), (begun.elapsed() * BACKOFF_FACTOR).clamp(least, MERGE_RETRY_INTERVAL));
-                watch.last.as_ref().map(|(_, report, _)| report.problems.clone()).unwrap_or_default()
+                self.succeeded = Instant::now();
+                self.delay = (begun.elapsed() * BACKOFF_FACTOR).clamp(*least, MERGE_RETRY_INTERVAL);
+                self.last.as_ref().map(|(_, report, _)| report.problems.clone()).unwrap_or_default()
             }
             Err(error) => {
-                tracing::debug!(
-                    node = node.name(),
-                    reason = %error,
-                    "could not merge roles and settings"
-                );
-                if succeeded.elapsed() < FAILURE_GRACE_PERIOD
-                    || !watch.subscribes(home).await.unwrap_or(false)
-                {
-                    continue;
+                if self.succeeded.elapsed() < FAILURE_GRACE_PERIOD || !monitored.subscribes().await? {
+                    return pulled.map(drop);
                 }
                 vec![Problem::unknown(error.to_string())]
             }
         };
         problems.sort_by_key(|problem| !problem.blocks);
-        node.left_globals(
-            problems.into_iter().take(MAX_PROBLEMS).map(|problem| problem.into_left_ddl(home)).collect(),
-        );
+        let conditions = problems.into_iter().take(MAX_PROBLEMS).map(|problem| problem.into_condition(home));
+        monitored.set_conditions(Source::Globals, conditions);
+        pulled.map(drop)
+    }
+
+    fn next(&self, period: Duration) -> Option<Duration> {
+        Some(period.max(self.delay))
     }
 }
 
-impl Watch {
-    async fn subscribes(&self, home: &str) -> Result<bool> {
-        let record = &self.node.record;
-        let session = shared::session(required(&record.node, "node")?, home).await?;
-        globals::subscribes(&session, required(&record.cluster, "cluster")?, self.node.side).await
-    }
-
+impl Globals {
     /// Returns the minimum delay until the next call. After an error it reconnects.
     async fn pull(&mut self, home: &str) -> Result<Duration> {
-        let (record, side, last) = (&self.node.record, self.node.side, self.last.take());
-        let (primary, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
-        if !self.is_legacy && self.node.is_open() {
-            return Ok(PULL_INTERVAL);
+        let MonitoredNode { node: primary, cluster, config, tls, .. } = &*self.monitored;
+        let side = self.monitored.side;
+        let last = self.last.take();
+        if !self.is_legacy && self.monitored.is_open() {
+            return Ok(Duration::ZERO);
         }
         let session = shared::session(primary, home).await?;
         let subscribes = globals::subscribes(&session, cluster, side).await?;
@@ -112,7 +108,7 @@ impl Watch {
                 }
                 return Ok(LEGACY_POLL_INTERVAL);
             }
-            _ => return Ok(PULL_INTERVAL),
+            _ => return Ok(Duration::ZERO),
         }
         let subscriber = match last {
             Some((subscriber, report, at)) => {
@@ -121,14 +117,14 @@ impl Watch {
                     && !subscriber.has_changed(&report.digest).await?
                 {
                     self.last = Some((subscriber, report, at));
-                    return Ok(PULL_INTERVAL);
+                    return Ok(Duration::ZERO);
                 }
                 subscriber
             }
-            None => Subscriber::connect(&self.config, cluster, side, &self.tls).await?,
+            None => Subscriber::connect(config, cluster, side, tls).await?,
         };
         let report = subscriber.replicate(&session).await?;
         self.last = Some((subscriber, report, Instant::now()));
-        Ok(PULL_INTERVAL)
+        Ok(Duration::ZERO)
     }
 }

@@ -1,0 +1,63 @@
+//! On the subscriber's primary: keeps its [counters](crate::pg::counters) ahead of the publisher's.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use pgleap_proto::agent::Counters;
+
+use crate::error::Result;
+use crate::fence::pause_window;
+use crate::globals::Link;
+use crate::monitor::node::MonitoredNode;
+use crate::pg::{counters, shared, sql};
+use crate::task::Task;
+
+const MAX_LAG_BYTES: u64 = 1 << 20;
+const MAX_LAG_MS: u64 = 3_000;
+
+pub(super) struct Lead {
+    monitored: Arc<MonitoredNode>,
+    /// The connection to the publisher's agent, with the counters that it last reported.
+    last: Option<(Link, Counters)>,
+}
+
+impl Lead {
+    pub fn new(monitored: Arc<MonitoredNode>) -> Lead {
+        Lead { monitored, last: None }
+    }
+}
+
+#[async_trait]
+impl Task for Lead {
+    async fn round(&mut self) -> Result<()> {
+        let monitored @ MonitoredNode { node, cluster, .. } = &*self.monitored;
+        let (link, previous) = self.last.take().unzip();
+        if !monitored.subscribes().await? {
+            return Ok(());
+        }
+        let link = match link {
+            Some(link) => link,
+            None => Link::connect(cluster, monitored.side, &monitored.tls).await?,
+        };
+        let has_backlog = match monitored.sample() {
+            Some(sample) => sample.lag.is_ok_and(|lag| lag.bytes > MAX_LAG_BYTES && lag.ms > MAX_LAG_MS),
+            None => link.positions().await.map(|(written, applied)| written > applied + MAX_LAG_BYTES)?,
+        };
+        // Applying a backlog consumes most of the missing values anyway.
+        if has_backlog {
+            return Ok(());
+        }
+        let session = shared::session(node, monitored.home()).await?;
+        let Some((publisher, mut own)) = link.counters().await?.zip(counters::read(&session).await?) else {
+            return Ok(());
+        };
+        if let Some(goal) = counters::goal(own, publisher, previous.unwrap_or(publisher)) {
+            let session = sql::connect_any(node).await?;
+            while counters::is_behind(own, goal) && !pause_window::is_active(node) {
+                own = counters::advance(&session, own, goal).await?;
+            }
+        }
+        self.last = Some((link, publisher));
+        Ok(())
+    }
+}

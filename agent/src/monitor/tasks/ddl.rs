@@ -1,0 +1,170 @@
+//! On the subscriber's primary: lists the publisher's DDL that was not replayed, and runs the statements that
+//! would have blocked replication for a long time, such as a large index build.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use pgleap_common::statements::ddl::GAP;
+use pgleap_proto::traffic::Condition;
+
+use crate::error::redact::redacted;
+use crate::error::retry::Failures;
+use crate::error::{Code, Result, WithContext};
+use crate::globals::user_mappings;
+use crate::monitor::node::{MonitoredNode, Source};
+use crate::pg::shared;
+use crate::pg::sql::{self, Session, ident};
+use crate::switchover::left_ddl::IS_LEFT;
+use crate::task::Task;
+use crate::upgrade::altered_settings;
+
+/// The most statements that one database reports.
+const MAX_STATEMENTS: i64 = 50;
+
+/// Updates the conditions for the statements that are left. There are none on a publisher, and in operations of the first release.
+pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()> {
+    let MonitoredNode { node, cluster, .. } = &*monitored;
+    let schema = &cluster.tag;
+    let subscription = monitored.subscription();
+    let mut left = Vec::new();
+    let databases = if monitored.subscribes().await? { &cluster.databases[..] } else { &[] };
+    for one in databases {
+        let database = &one.database;
+        let session = shared::session(node, database).await?;
+        let context = || format!("could not list DDL that was not replayed in database \"{database}\"");
+        let table = format!("{}.ddl", ident(schema));
+        let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \
+            JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
+        if !session
+            .fetch_one(follows, &[&table, &subscription])
+            .await
+            .with_context(context)?
+            .get::<_, bool>(0)
+        {
+            continue;
+        }
+        let sql = format!(
+            "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
+             WHERE {IS_LEFT} ORDER BY tag <> '{GAP}', outcome <> 'pending', tag = 'COMPARE', at LIMIT {MAX_STATEMENTS}"
+        );
+        let rows = match session.query(&sql, &[]).await {
+            Ok(rows) => rows,
+            // A long table may need more time than the heartbeat's session has.
+            Err(_) => sql::connect(node, database).await?.query(&sql, &[]).await.with_context(context)?,
+        };
+        left.extend(rows.iter().map(|row| {
+            let outcome: &str = row.get(3);
+            let notice = outcome.strip_prefix(altered_settings::NOTICE_PREFIX);
+            let reason = if matches!(outcome, "later" | "pending") {
+                String::new()
+            } else {
+                redacted(notice.unwrap_or(outcome))
+            };
+            Condition {
+                id: row.get(0),
+                ..Condition::of_command(database, row.get(1), row.get(2), reason, notice.is_none())
+            }
+        }));
+    }
+    monitored.set_conditions(Source::Ddl, left);
+    Ok(())
+}
+
+/// Runs one statement at a time.
+pub(super) struct Deferred {
+    monitored: Arc<MonitoredNode>,
+    failures: Failures,
+}
+
+impl Deferred {
+    pub fn new(monitored: Arc<MonitoredNode>) -> Deferred {
+        Deferred { monitored, failures: Failures::default() }
+    }
+}
+
+#[async_trait]
+impl Task for Deferred {
+    async fn round(&mut self) -> Result<()> {
+        let monitored = &self.monitored;
+        let Some(next) = monitored.conditions().into_iter().find(|one| one.is(Code::DdlStillRunning)) else {
+            return Ok(());
+        };
+        let session = sql::connect(&monitored.node, &next.database).await?;
+        let table = format!("{}.ddl", ident(&monitored.cluster.tag));
+        // The server continues a statement whose agent has gone. What a user typed must not run as superuser.
+        let sql = format!(
+            "SELECT coalesce(facts ->> 'later', ''), pg_try_advisory_lock(hashtextextended($1, 0)) FROM {table} \
+             WHERE id = $1::text::uuid AND outcome = 'later'"
+        );
+        let row =
+            session.query_opt(&sql, &[&next.id]).await.with_context(|| "could not read deferred DDL")?;
+        let Some(row) = row.filter(|row| row.get(1)) else { return Ok(()) };
+        let outcome = match run(monitored, &session, &next, row.get(0)).await {
+            Ok(()) => "done".to_owned(),
+            Err(error) if self.failures.allow_retry(&error) && !error.is_permanent() => return Err(error),
+            Err(error) => format!("failed: {error}"),
+        };
+        self.failures = Failures::default();
+        // Users' code may have run in the first session.
+        let other = sql::connect(&monitored.node, &next.database).await?;
+        let sql = format!("UPDATE {table} SET outcome = $1 WHERE id = $2::text::uuid AND outcome = 'later'");
+        other
+            .execute(&sql, &[&outcome, &next.id])
+            .await
+            .with_context(|| "could not record the outcome of deferred DDL")?;
+        let Condition { command, subject, database, .. } = &next;
+        monitored.record_event(&format!(
+            "ran {command} of {subject} in database \"{database}\" beside replication: {outcome}"
+        ));
+        list(monitored.clone()).await
+    }
+}
+
+async fn run(monitored: &MonitoredNode, session: &Session, left: &Condition, statement: &str) -> Result<()> {
+    let MonitoredNode { node, cluster, side, tls, .. } = monitored;
+    let context = || format!("could not run {} in the background", left.command);
+    match left.command.as_str() {
+        "CREATE USER MAPPING" | "ALTER USER MAPPING" => {
+            return user_mappings::copy_options(cluster, *side, tls, node, &left.database).await;
+        }
+        // An interrupted run may have completed the index, or left an invalid one.
+        "CREATE INDEX" => {
+            let sql = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)";
+            match session.query_opt(sql, &[&left.subject]).await.with_context(context)?.map(|row| row.get(0))
+            {
+                Some(true) => return Ok(()),
+                Some(false) => {
+                    let sql = format!("DROP INDEX CONCURRENTLY {}", left.subject);
+                    session.batch_execute(&sql).await.with_context(context)?;
+                }
+                None => {}
+            }
+        }
+        _ => {}
+    }
+    session.batch_execute(&concurrently(statement)).await.with_context(context)
+}
+
+/// Rewrites an index definition, as the server prints it, so that it does not block writes.
+fn concurrently(statement: &str) -> String {
+    for begin in ["CREATE INDEX ", "CREATE UNIQUE INDEX "] {
+        if let Some(rest) = statement.strip_prefix(begin) {
+            return format!("{begin}CONCURRENTLY {rest}");
+        }
+    }
+    statement.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::concurrently;
+
+    #[test]
+    fn an_index_is_built_without_locking_out_writes() {
+        assert_eq!(
+            concurrently("CREATE UNIQUE INDEX a ON public.b USING btree (c)"),
+            "CREATE UNIQUE INDEX CONCURRENTLY a ON public.b USING btree (c)"
+        );
+        assert_eq!(concurrently("REFRESH MATERIALIZED VIEW v"), "REFRESH MATERIALIZED VIEW v");
+    }
+}

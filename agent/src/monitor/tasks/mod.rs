@@ -1,0 +1,69 @@
+//! The tasks of a monitored node. [`table`] has their periods and roles.
+
+mod counters;
+pub(super) mod ddl;
+mod ddl_upkeep;
+pub(super) mod fences;
+mod gaps;
+mod globals;
+pub(crate) mod guard;
+mod handover;
+mod heartbeat;
+mod migration;
+pub(super) mod own_slots;
+pub mod resync;
+mod sample;
+mod schema_copies;
+pub(crate) mod stale_slots;
+
+use std::sync::Arc;
+
+use super::node::MonitoredNode;
+use super::primaries::Primaries;
+use crate::error::Result;
+use crate::task::table::{self, Spec};
+use crate::task::{Scope, Task};
+
+pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Option<Arc<Primaries>>) {
+    if let Some(primaries) = primaries {
+        let monitored = monitored.clone();
+        scope.spawn(&table::SAMPLE, move |_| sample::Sampling::new(monitored.clone(), primaries.clone()));
+    }
+    let node = Starter(scope, monitored);
+    node.repeat(&table::RESUME_JOBS, handover::recover);
+    node.spawn(&table::HEARTBEAT, heartbeat::Heartbeat::new);
+    node.spawn(&table::MIGRATION, migration::Migration::new);
+    node.spawn(&table::DDL_UPKEEP, ddl_upkeep::Upkeep::new);
+    node.repeat(&table::LIST_DDL, ddl::list);
+    node.spawn(&table::GLOBALS, globals::Globals::new);
+    node.spawn(&table::DEFERRED_DDL, ddl::Deferred::new);
+    node.spawn(&table::COUNTERS, counters::Lead::new);
+    node.repeat(&table::RESYNC, resync::copy);
+    node.repeat(&table::COMPARE, resync::compare);
+    node.repeat(&table::GAPS, gaps::repair);
+    node.spawn(&table::ADVANCE_SLOTS, own_slots::Advance::new);
+    node.repeat(&table::RECREATE_SLOTS, own_slots::recreate);
+    node.spawn(&table::CONSUMERS, handover::Consumers::new);
+    node.spawn(&table::UNREPLICATED_DATA, handover::Copies::new);
+    node.repeat(&table::GUARD, guard::round);
+    node.repeat(&table::STALE_SLOTS, stale_slots::round);
+    node.spawn(&table::SCHEMA_COPIES, schema_copies::Follower::new);
+}
+
+struct Starter<'a>(&'a Scope, &'a Arc<MonitoredNode>);
+
+impl Starter<'_> {
+    fn spawn<T: Task>(&self, spec: &'static Spec, new: fn(Arc<MonitoredNode>) -> T) {
+        let monitored = self.1.clone();
+        self.0.spawn(spec, move |_| new(monitored.clone()));
+    }
+
+    fn repeat<F: Future<Output = Result<()>> + Send + 'static>(
+        &self,
+        spec: &'static Spec,
+        round: fn(Arc<MonitoredNode>) -> F,
+    ) {
+        let monitored = self.1.clone();
+        self.0.repeat(spec, move |_| round(monitored.clone()));
+    }
+}

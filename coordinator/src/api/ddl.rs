@@ -1,0 +1,95 @@
+//! `ddl`: shows and resolves the statements that have not run on the subscriber.
+
+use std::time::Duration;
+
+use pgleap_core::state::Status as Lifecycle;
+use pgleap_proto::agent::{DdlAction, DdlReply, NodeDdlRequest};
+use pgleap_proto::fleet::DdlRequest;
+use pgleap_proto::node::Node;
+use pgleap_proto::{Code, Diagnostic};
+use tonic::Status;
+
+use super::Api;
+use super::diff::comparable;
+use super::error::{agent_too_old, find, invalid, precondition, refused};
+use crate::driver::{greet, status_diagnostic};
+use crate::explain::no_response;
+use crate::raft::audit::Authorized;
+use pgleap_core::plan::OnHost;
+
+/// A statement that is replayed may take long.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl Api {
+    pub(super) async fn resolve_ddl(
+        &self,
+        caller: &Authorized,
+        request: DdlRequest,
+    ) -> Result<DdlReply, Status> {
+        let state = self.raft.read().await.map_err(refused)?.state;
+        let operation = find(&state, &request.name)?;
+        let refusal = |message: String| Diagnostic::new(Code::DdlNotResolved, message);
+        let topology = comparable(operation)
+            .ok()
+            .filter(|_| operation.is_upgrading() && operation.status != Lifecycle::Switching);
+        let topology = topology.ok_or_else(|| {
+            precondition(refusal(format!(
+                "operation {} is {}, and has no subscriber now",
+                operation.id,
+                operation.status_name()
+            )))
+        })?;
+        let unknown = || {
+            let hint = format!(
+                "Take the id from \"pgleap status {0}\" or \"pgleap ddl show {0}\".",
+                operation.plan.cluster
+            );
+            invalid(refusal(format!("there is no statement with the id \"{}\"", request.id)).with_hint(hint))
+        };
+        let id = match request.action() {
+            DdlAction::Show if request.id.is_empty() => String::new(),
+            _ => request.id.trim().parse::<uuid::Uuid>().map_err(|_| unknown())?.to_string(),
+        };
+        // A statement may contain secrets, so the audit entry comes first.
+        self.audit.done(caller).await?;
+        let subscriber = topology.leader(operation.traffic.writer.other());
+        let show =
+            NodeDdlRequest { cluster: Some(topology.cluster.clone()), id, ..NodeDdlRequest::default() };
+        let mut found = self.call_ddl(caller, subscriber, show.clone()).await?;
+        if show.id.is_empty() {
+            return Ok(found);
+        }
+        // Only the publisher has a statement at which replication has stopped.
+        if found.statements.is_empty() {
+            found = self.call_ddl(caller, topology.leader(operation.traffic.writer), show.clone()).await?;
+        }
+        let database = found.statements.first().ok_or_else(unknown)?.database.clone();
+        if request.action() == DdlAction::Show {
+            return Ok(found);
+        }
+        self.call_ddl(caller, subscriber, NodeDdlRequest { action: request.action, database, ..show }).await
+    }
+
+    async fn call_ddl(
+        &self,
+        caller: &Authorized,
+        at: &OnHost<Node>,
+        request: NodeDdlRequest,
+    ) -> Result<DdlReply, Status> {
+        let call = async {
+            greet(&self.raft, &self.agents, &caller.peer.to_string(), at)
+                .await
+                .map_err(Diagnostic::unspecified)?;
+            let mut client =
+                self.agents.tasks(&at.host, &at.agent).await.map_err(|error| error.diagnostic())?;
+            match client.ddl(NodeDdlRequest { node: Some(at.what.clone()), ..request }).await {
+                Ok(reply) => Ok(reply.into_inner()),
+                Err(status) if status.code() == tonic::Code::Unimplemented => Err(agent_too_old(&at.host)),
+                Err(status) => Err(status_diagnostic(&status)),
+            }
+        };
+        let result = tokio::time::timeout(RPC_TIMEOUT, Box::pin(call)).await;
+        let result = result.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(RPC_TIMEOUT))));
+        result.map_err(|error| precondition(error.context(format!("node {}", at.what.name))))
+    }
+}
