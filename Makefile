@@ -15,6 +15,7 @@ help:
 	@echo '                       $(GROUPS)'
 	@echo 'make test-all          `make test` and every group (hours)'
 	@echo 'make simulate          the simulation with SEEDS=n seeds, starting at FIRST=k'
+	@echo 'make swarm             real fleets with random features, DDL and faults: SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make bench             measure a conversion and the pause of a switchover'
 	@echo 'make bench-apply       measure how fast a backlog is applied, and the latency after a switchover'
 	@echo 'make bench-copy        measure a logical copy, compared with a subscription and pgcopydb'
@@ -139,6 +140,13 @@ simulate: export TRACE ?=
 simulate: setup-compiler
 	$(CARGO) test --profile simulation -p pgleap-coordinator --lib -- simulation::seeds --exact --nocapture
 
+swarm: SEEDS ?= 5
+swarm: FIRST ?= $$(date +%s)
+swarm: setup setup-versions build-tests
+	first=$(FIRST); for seed in $$(seq $$first $$((first + $(SEEDS) - 1))); do \
+		echo "seed $$seed"; PGLEAP_SWARM_SEED=$$seed tests/nextest.sh ci swarm::one_seed || exit; \
+	done
+
 bench: setup setup-addresses
 	$(CARGO) build --release --workspace --features benchmarks --bins
 	$(CARGO) run --release --features benchmarks --bin bench
@@ -184,4 +192,4 @@ clean:
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-quick setup-zookeeper setup-vip-manager setup-newest-major setup-metrics
-.PHONY: setup-newest-release setup-releases simulate bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-newest-release setup-releases simulate swarm bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -11,7 +11,8 @@
 //! | `scenario` | combines these modules |
 //! | `switching` | common parts of scenarios that move traffic |
 //! | `patroni_fleets` | common parts of scenarios with Patroni |
-//! | `swarm` | runs real coordinators with any number of simulated agents |
+//! | `swarm` | combines features, DDL and faults at random |
+//! | `group_load` | runs real coordinators with any number of simulated agents |
 
 pub mod applications;
 pub mod benchmark;
@@ -23,6 +24,7 @@ pub mod collations;
 pub mod crashes;
 pub mod failovers;
 pub mod faults;
+pub mod group_load;
 pub mod harness;
 pub mod hosts;
 pub mod ledger;

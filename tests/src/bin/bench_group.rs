@@ -13,9 +13,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use pgleap_tests::swarm::bench::{Options, measure};
-use pgleap_tests::swarm::figures::{BenchReport, Spread};
-use pgleap_tests::swarm::{Arena, disk, files, report};
+use pgleap_tests::group_load::bench::{Options, measure};
+use pgleap_tests::group_load::figures::{BenchReport, Spread};
+use pgleap_tests::group_load::{Arena, disk, files, report};
 
 #[tokio::main]
 async fn main() -> ExitCode {

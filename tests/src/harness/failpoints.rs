@@ -93,7 +93,16 @@ impl Fleet {
         Ok(files.filter(|file| file.extension().is_some_and(|kind| kind == "abort")).collect())
     }
 
-    fn set_failpoint(&self, process: &str, name: &str, kind: &str) -> Result<()> {
+    /// Scales a threshold of all agents down.
+    pub fn set_threshold(&self, name: &str, value: u64) -> Result<()> {
+        let set = |host: &String| {
+            self.base.user.write(&self.failpoint(host, name, "value")?, &value.to_string(), 0o644)
+        };
+        self.host_names().iter().try_for_each(set)
+    }
+
+    /// Sets a failpoint of any kind.
+    pub fn set_failpoint(&self, process: &str, name: &str, kind: &str) -> Result<()> {
         self.base.user.write(&self.failpoint(process, name, kind)?, "", 0o644)
     }
 

@@ -1,125 +1,63 @@
-//! The operator's client. It sends many requests at once, over one connection to each coordinator, and
-//! retries each with the same request id until the leader replies.
+//! An operator who types commands and follows their hints, but consents to nothing.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use pgleap_common::tls::{self, Role, TlsIdentity};
-use pgleap_proto::MAX_MESSAGE_BYTES;
-use pgleap_proto::fleet::fleet_client::FleetClient;
-use pgleap_proto::fleet::{OperationEvent, OperationStatus, StatusReply, StatusRequest};
-use pgleap_proto::raft::members_client::MembersClient;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use anyhow::{Result, ensure};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// How long a request is retried while there is no leader.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Metadata key with which another member names the leader.
-const LEADER_KEY: &str = "pgleap-leader";
-/// Interval of keepalive messages, and also the longest wait for their reply. A connection is closed when
-/// the member has been silent for twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(2);
+use super::application::DATABASE;
+use super::{REPORT_LIMIT, Run};
+use crate::failovers::TIMEOUT;
+use crate::harness::eventually;
+use crate::switching::verb;
 
-/// Connections to the members of one group. They accept larger messages than usual, because the status of a
-/// whole fleet is large.
-#[derive(Debug)]
-pub struct Operator {
-    addresses: Vec<String>,
-    channels: Vec<Channel>,
-    /// Index of the member that replied as the leader last.
-    current: AtomicUsize,
-}
-
-impl Operator {
-    /// Creates connections to members at these addresses. They connect at the first request.
-    pub fn new(identity: &TlsIdentity, addresses: &[String]) -> Result<Operator> {
-        let channel = |address: &String| -> Result<Channel> {
-            let endpoint = tls::endpoint(address)?
-                .connect_timeout(CONNECT_TIMEOUT)
-                .http2_keep_alive_interval(KEEPALIVE)
-                .keep_alive_timeout(KEEPALIVE);
-            Ok(identity.connect_lazy(&endpoint, Role::Coordinator, ""))
-        };
-        let channels = addresses.iter().map(channel).collect::<Result<_>>()?;
-        Ok(Operator { addresses: addresses.to_vec(), channels, current: AtomicUsize::new(0) })
-    }
-
-    /// Returns a client of one member, by its index.
-    pub fn at(&self, index: usize) -> Result<FleetClient<Channel>> {
-        let channel = self.channels.get(index).context("no such member")?.clone();
-        Ok(FleetClient::new(channel).max_decoding_message_size(4 * MAX_MESSAGE_BYTES))
-    }
-
-    /// Returns a client for requests about the group itself.
-    pub fn members_at(&self, index: usize) -> Result<MembersClient<Channel>> {
-        Ok(MembersClient::new(self.channels.get(index).context("no such member")?.clone()))
-    }
-
-    /// Sends a request to the leader, and retries it until there is a reply.
-    pub async fn call<T, F, Fut>(&self, what: &str, call: F) -> Result<T>
-    where
-        F: Fn(FleetClient<Channel>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+impl Run {
+    /// Repeats a refused command for as long as its hints say to wait or to try again.
+    pub(super) async fn command(&self, arguments: &[&str]) -> Result<()> {
+        let fleet = &self.scenario.fleet;
+        let started = Instant::now();
+        let line = [&[arguments[0], &fleet.name], &arguments[1..]].concat();
         loop {
-            let index = self.current.load(Ordering::Relaxed);
-            let status = match call(self.at(index)?).await {
-                Ok(reply) => return Ok(reply.into_inner()),
-                Err(status) => status,
-            };
-            if !is_retryable(&status) || Instant::now() > deadline {
-                bail!("{what}: {:?}: {}", status.code(), status.message());
+            self.say(format!("pgleap {}", line.join(" ")));
+            let ran = fleet.begin(&line).end(TIMEOUT).await?;
+            let text = ran.text();
+            if ran.code == 0 {
+                return Ok(());
             }
-            let named = status.metadata().get(LEADER_KEY).and_then(|value| value.to_str().ok());
-            let named = named.and_then(|named| self.addresses.iter().position(|address| address == named));
-            let next = named.unwrap_or((index + 1) % self.channels.len().max(1));
-            // Change the index only if no other request has found the leader meanwhile.
-            let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
-            tokio::time::sleep(RETRY_DELAY).await;
+            self.say(&text);
+            let may_repeat =
+                ["Wait ", "Try again", "Retry ", "pgleap status"].iter().any(|hint| text.contains(hint));
+            ensure!(may_repeat && started.elapsed() < TIMEOUT, "the operator is at a dead end: {text}");
+            self.until_replicated().await?;
         }
     }
 
-    /// Returns the status of a cluster or an operation, or of all operations if `name` is empty.
-    pub async fn status(&self, name: &str) -> Result<StatusReply> {
-        self.call("status", |mut client| {
-            let request = StatusRequest { name: name.to_owned(), ..StatusRequest::default() };
-            async move { client.status(request).await }
-        })
-        .await
+    pub(super) async fn switch(&mut self) -> Result<()> {
+        self.command(&[verb(self.writer)]).await?;
+        self.writer = self.writer.other();
+        ensure!(self.scenario.open_sides().await == [self.writer], "the wrong cluster accepts writes");
+        self.connect_consumer().await
     }
 
-    /// Returns the status of one cluster's operation.
-    pub async fn operation(&self, cluster: &str) -> Result<OperationStatus> {
-        let reply = self.status(cluster).await?;
-        reply.operations.into_iter().next().with_context(|| format!("cluster {cluster} has no operation"))
+    /// Waits until a new row has arrived, and the status is clean. It must not be clean for long without that row.
+    pub(super) async fn until_replicated(&self) -> Result<()> {
+        let Run { scenario, writer, .. } = self;
+        let mark = scenario.leader(*writer).insert_mark(DATABASE).await?;
+        let reported = std::cell::Cell::new(Instant::now());
+        let has_arrived = eventually("replication to be healthy", TIMEOUT, async || {
+            let has_arrived = scenario.leader(writer.other()).value(DATABASE, &mark).await?.is_some();
+            let status = scenario.fleet.status(&scenario.fleet.name).await?.unwrap_or_default();
+            if status.state != "waiting"
+                || status.problems.iter().any(|one| one.kind != "hazard" && one.kind != "failover")
+            {
+                reported.set(Instant::now());
+                return Ok((status.state == "stopped").then_some(false));
+            }
+            Ok((has_arrived || reported.get().elapsed() > REPORT_LIMIT).then_some(has_arrived))
+        });
+        ensure!(
+            has_arrived.await?,
+            "the operation has stopped, or replication has stopped under a clean status"
+        );
+        Ok(())
     }
-
-    /// Returns all events so far, of all operations.
-    pub async fn events(&self) -> Result<Vec<OperationEvent>> {
-        let mut stream = self
-            .call("events", |mut client| async move {
-                client.events(pgleap_proto::fleet::EventsRequest::default()).await
-            })
-            .await?;
-        let mut events = Vec::new();
-        while let Some(event) = stream.message().await? {
-            events.push(event);
-        }
-        Ok(events)
-    }
-}
-
-/// Whether the request reached a follower or a member that died.
-fn is_retryable(status: &Status) -> bool {
-    let broken = [Code::Unavailable, Code::Aborted, Code::Cancelled, Code::Unknown, Code::DeadlineExceeded];
-    broken.contains(&status.code())
-}
-
-/// Returns a new request id. A repeated request keeps its id, so that the coordinators recognize it.
-pub fn request_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
 }

@@ -3,13 +3,13 @@
 //! Verifies that:
 //! - every operation becomes ready for switchover;
 //! - the hosts ran every step once, in plan order, and never started one twice in a term;
-//! - the Raft log agrees, and is identical on all three disks (`swarm::verify`, `swarm::disk`).
+//! - the Raft log agrees, and is identical on all three disks (`group_load::verify`, `group_load::disk`).
 
 use std::time::Duration;
 
 use anyhow::Result;
-use pgleap_tests::swarm::Arena;
-use pgleap_tests::swarm::bench::disturbed;
+use pgleap_tests::group_load::Arena;
+use pgleap_tests::group_load::bench::disturbed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_coordinator_leader_loses_and_repeats_no_step() -> Result<()> {

@@ -1,0 +1,202 @@
+//! An application that runs DDL through the pooler: routines all the time, and migrations on request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::task::JoinHandle;
+use tokio_postgres::Config;
+use tokio_util::sync::CancellationToken;
+
+use crate::harness::connect;
+use crate::scenario::Scenario;
+
+/// The database that it uses.
+pub const DATABASE: &str = "shop";
+/// Agents treat tables above this size as they would treat those above 1 GB.
+const LARGE_BYTES: u64 = 200_000;
+const ROUTINE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A name and transactions. `#` is a new number each time, and `@` that of the third run before.
+type Script = (&'static str, &'static [&'static str]);
+
+const WRITES: &str =
+    "INSERT INTO swarm.events VALUES ('<event #>'); UPDATE swarm.large SET n = n + 1 WHERE id = # % 3000;
+    INSERT INTO swarm.small (large) VALUES (1)";
+
+/// What tenants, loaders and jobs do.
+pub const ROUTINES: [Script; 7] = [
+    (
+        "partitions",
+        &[
+            "CREATE TABLE swarm.day_# PARTITION OF swarm.parted FOR VALUES IN (#); INSERT INTO swarm.parted VALUES (#)",
+            "DROP TABLE IF EXISTS swarm.day_@",
+        ],
+    ),
+    (
+        "tenants",
+        &[
+            "CREATE TABLE swarm.tenant_# (id serial PRIMARY KEY)",
+            // A sequence that is behind fails here.
+            "DO $$ DECLARE t regclass; BEGIN
+           FOR t IN SELECT oid FROM pg_class WHERE relname ~ '^tenant_' AND relkind = 'r' LOOP
+             EXECUTE format('INSERT INTO %s DEFAULT VALUES', t);
+           END LOOP;
+         END $$",
+            "DROP TABLE IF EXISTS swarm.tenant_@",
+        ],
+    ),
+    (
+        "swaps",
+        &[
+            "CREATE TABLE swarm.report_# AS SELECT generate_series(#, # + 9) AS id",
+            "DROP TABLE swarm.report; ALTER TABLE swarm.report_# RENAME TO report",
+        ],
+    ),
+    (
+        "truncate",
+        &[
+            "INSERT INTO swarm.queue DEFAULT VALUES",
+            "TRUNCATE swarm.queue RESTART IDENTITY; INSERT INTO swarm.queue DEFAULT VALUES",
+        ],
+    ),
+    ("refresh", &["REFRESH MATERIALIZED VIEW CONCURRENTLY swarm.totals"]),
+    (
+        "large objects",
+        &[
+            "SELECT lo_from_bytea(900000 + #, '#'); SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = 900000 + @",
+        ],
+    ),
+    (
+        "unlogged",
+        &[
+            "CREATE UNLOGGED TABLE IF NOT EXISTS swarm.cache (id serial PRIMARY KEY); INSERT INTO swarm.cache DEFAULT VALUES",
+        ],
+    ),
+];
+
+/// What deployments do.
+pub const MIGRATIONS: [Script; 8] = [
+    (
+        "constraint",
+        &[
+            "CREATE UNIQUE INDEX CONCURRENTLY large_# ON swarm.large (id, n)",
+            "ALTER TABLE swarm.large ADD CONSTRAINT unique_# UNIQUE USING INDEX large_#",
+        ],
+    ),
+    (
+        "index",
+        &[
+            "CREATE INDEX first_# ON swarm.large (n)",
+            "ALTER INDEX swarm.first_# RENAME TO second_#",
+            "DROP INDEX swarm.second_#",
+        ],
+    ),
+    (
+        "columns",
+        &[
+            "ALTER TABLE swarm.small ADD a_# int DEFAULT #, ADD b_# text",
+            "UPDATE swarm.small SET b_# = a_#",
+            "ALTER TABLE swarm.small DROP a_#; ALTER TABLE swarm.small RENAME b_# TO c_#",
+        ],
+    ),
+    ("rewrite", &["ALTER TABLE swarm.large ALTER n TYPE bigint USING n + 1"]),
+    ("volatile default", &["ALTER TABLE swarm.large ADD r_# int DEFAULT (random() * 9)::int"]),
+    (
+        "enum",
+        &["ALTER TYPE swarm.mood ADD VALUE 'mood #'", "INSERT INTO swarm.small (mood) VALUES ('mood #')"],
+    ),
+    (
+        "foreign key",
+        &[
+            "CREATE TABLE swarm.child_# (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, large int DEFAULT 2)",
+            "INSERT INTO swarm.child_# DEFAULT VALUES; ALTER TABLE swarm.child_# ADD CONSTRAINT up FOREIGN KEY (large) REFERENCES swarm.large NOT VALID",
+            "ALTER TABLE swarm.child_# VALIDATE CONSTRAINT up",
+        ],
+    ),
+    (
+        "view",
+        &[
+            "CREATE FUNCTION swarm.f_#() RETURNS int LANGUAGE sql AS 'SELECT #'",
+            "CREATE VIEW swarm.v_# AS SELECT swarm.f_#(); GRANT SELECT ON swarm.v_# TO reader",
+        ],
+    ),
+];
+
+/// The running application.
+#[derive(Debug)]
+pub struct Application {
+    client: Arc<Client>,
+    stop: CancellationToken,
+    routines: JoinHandle<Result<()>>,
+}
+
+#[derive(Debug)]
+struct Client {
+    config: Config,
+    migrations: AtomicU32,
+    disconnects: AtomicU32,
+}
+
+impl Client {
+    /// A lost connection ends the script. Any other error is a failure.
+    async fn run(&self, script: &[&str], number: u32, step: u32) -> Result<()> {
+        let run = async {
+            let session = connect(&self.config).await?;
+            for sql in script {
+                let earlier = number.saturating_sub(3 * step).to_string();
+                session.batch_execute(&sql.replace('#', &number.to_string()).replace('@', &earlier)).await?;
+            }
+            Ok::<_, tokio_postgres::Error>(())
+        };
+        let Err(error) = run.await else { return Ok(()) };
+        // A former primary is read-only until the pooler has followed a failover.
+        if error
+            .code()
+            .is_none_or(|code| ["08", "57P", "25006"].iter().any(|class| code.code().starts_with(class)))
+        {
+            self.disconnects.fetch_add(1, Ordering::Relaxed);
+            return Ok(());
+        }
+        Err(error).with_context(|| format!("the application failed in run {number} of {script:?}"))
+    }
+}
+
+impl Application {
+    /// Creates its schema, and runs these routines in turn.
+    pub async fn start(scenario: &Scenario, routines: &[&str]) -> Result<Application> {
+        scenario.fleet.set_threshold("large-table", LARGE_BYTES)?;
+        scenario.fleet.old.primary().execute(DATABASE, include_str!("schema.sql")).await?;
+        let config = scenario.fleet.pooled(DATABASE).pop().context("no pooler")?;
+        let client = Arc::new(Client { config, migrations: 1.into(), disconnects: 0.into() });
+        let scripts = Vec::from_iter(
+            ROUTINES.iter().filter(|(name, _)| routines.contains(name)).map(|(_, script)| *script),
+        );
+        let stop = CancellationToken::new();
+        let (own, stopped) = (client.clone(), stop.clone());
+        let routines = tokio::spawn(async move {
+            let mut number = 0;
+            while stopped.run_until_cancelled(tokio::time::sleep(ROUTINE_INTERVAL)).await.is_some() {
+                number += 1;
+                let script = scripts.get(number as usize % scripts.len().max(1)).copied().unwrap_or_default();
+                own.run(&[&[WRITES], script].concat(), number, scripts.len() as u32).await?;
+            }
+            Ok(())
+        });
+        Ok(Application { client, stop, routines })
+    }
+
+    /// Runs one of the [`MIGRATIONS`].
+    pub async fn migrate(&self, name: &str) -> Result<()> {
+        let (_, script) = MIGRATIONS.iter().find(|(known, _)| *known == name).context("no such migration")?;
+        self.client.run(script, self.client.migrations.fetch_add(1, Ordering::Relaxed), 0).await
+    }
+
+    /// Returns how many scripts have lost their connection.
+    pub async fn stop(&mut self) -> Result<u32> {
+        self.stop.cancel();
+        (&mut self.routines).await??;
+        Ok(self.client.disconnects.load(Ordering::Relaxed))
+    }
+}

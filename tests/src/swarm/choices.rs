@@ -1,0 +1,77 @@
+//! What a seed selects. Each seed leaves about half of the features, statements and faults out, so that the rest meet often.
+
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::application::{MIGRATIONS, ROUTINES};
+use super::faults::Fault;
+use crate::harness::TrafficOptions;
+use crate::harness::patroni::PatroniOptions;
+use crate::scenario::Options;
+use crate::switching;
+
+const VERSIONS: [(&str, &str); 6] =
+    [("15", "18"), ("15", "18"), ("13", "17"), ("14", "18"), ("16", "18"), ("17", "18")];
+
+/// The choices of one seed.
+#[derive(Debug, Clone)]
+pub struct Choices {
+    pub(super) versions: (&'static str, &'static str),
+    pub(super) is_copy: bool,
+    pub(super) has_patroni: bool,
+    pub(super) streams: u32,
+    pub(super) has_cdc: bool,
+    pub(super) has_new_databases: bool,
+    pub(super) routines: Vec<&'static str>,
+    pub(super) migrations: Vec<&'static str>,
+    pub(super) faults: Vec<Fault>,
+    /// An odd number ends with `finish`, an even one with `cancel`.
+    pub(super) switchovers: u32,
+}
+
+fn some<T>(rng: &mut StdRng, all: impl IntoIterator<Item = T>) -> Vec<T> {
+    all.into_iter().filter(|_| rng.random()).collect()
+}
+
+impl Choices {
+    /// Draws them.
+    pub fn draw(rng: &mut StdRng) -> Choices {
+        let mut choices = Choices {
+            versions: VERSIONS[rng.random_range(..VERSIONS.len())],
+            is_copy: rng.random_ratio(1, 3),
+            has_patroni: rng.random_ratio(1, 3),
+            streams: if rng.random_ratio(1, 3) { 3 } else { 1 },
+            has_cdc: rng.random_ratio(1, 3),
+            has_new_databases: rng.random(),
+            routines: some(rng, ROUTINES.map(|(name, _)| name)),
+            migrations: some(rng, MIGRATIONS.map(|(name, _)| name)),
+            faults: some(rng, Fault::ALL),
+            switchovers: rng.random_range(2..=3),
+        };
+        // Patroni would drop the consumer's slot, and restarts its servers itself.
+        choices.has_cdc &= !choices.has_patroni;
+        let excluded = if choices.has_patroni { Fault::CrashSubscriber } else { Fault::FailOver };
+        choices.faults.retain(|fault| *fault != excluded);
+        choices
+    }
+
+    pub(super) fn options(&self) -> Options {
+        let mut options = switching::options_for(4);
+        options.rows = 50;
+        let fleet = &mut options.fleet;
+        fleet.traffic = Some(TrafficOptions {
+            pooler_hosts: vec!["p1".into()],
+            processes: 1,
+            ..TrafficOptions::default()
+        });
+        fleet.old.version = self.versions.0.into();
+        fleet.new_version = self.versions.1.into();
+        fleet.old.tablespaces.clear();
+        fleet.options.push(("streams".into(), self.streams.to_string()));
+        if self.has_patroni {
+            fleet.old.patroni = Some(PatroniOptions::steady());
+            fleet.new_patroni = Some(PatroniOptions::steady().for_new());
+        }
+        options
+    }
+}

@@ -1,0 +1,92 @@
+//! Judges the clusters with PostgreSQL's own tools.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+
+use crate::harness::Server;
+use crate::harness::postgres::SUPERUSER;
+use crate::scenario::Scenario;
+use crate::switching::Side;
+
+const AMCHECK: &str = "BEGIN READ WRITE; CREATE EXTENSION amcheck SCHEMA public;
+    SELECT public.bt_index_parent_check(oid, true) FROM pg_class WHERE relkind = 'i' AND relam = 403 AND relpersistence = 'p';
+    ROLLBACK";
+
+/// Compares `pg_dumpall` of both primaries, with rows, sequences and large objects. Nothing may have been written since
+/// the last switchover.
+pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
+    let mut counts = BTreeMap::<String, [u32; 2]>::new();
+    for (at, side) in [Side::Old, Side::New].into_iter().enumerate() {
+        let server = scenario.leader(side);
+        let target = format!("host={} port={} user={SUPERUSER}", server.socket_dir.display(), server.port);
+        let program = scenario.leader(Side::New).bin_dir.join("pg_dumpall");
+        let dump =
+            scenario.fleet.base.run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions"]).await?;
+        for line in lines(&dump) {
+            counts.entry(line).or_default()[at] += 1;
+        }
+    }
+    ensure!(counts.keys().any(|line| line.contains("<event ")), "the dumps have no rows");
+    let differing = counts.iter().filter(|(_, [old, new])| old != new);
+    let differing = Vec::from_iter(
+        differing.map(|(line, [old, new])| format!("old {old}, new {new}: {line:.300}")).take(40),
+    );
+    ensure!(differing.is_empty(), "the dumps differ:\n{}", differing.join("\n"));
+    Ok(())
+}
+
+/// Each line with its database and object, without pgleap's objects and what the major versions print differently.
+fn lines(dump: &str) -> Vec<String> {
+    let mut all = Vec::new();
+    let (mut database, mut object) = ("", "");
+    for line in dump.lines() {
+        if let Some(name) = line.strip_prefix("-- Database ") {
+            (database, object) = (name, "");
+        } else if let Some(name) = line.strip_prefix("-- Name: ").or(line.strip_prefix("-- Data for Name: "))
+        {
+            object = name;
+        }
+        let is_own = object.contains("pgleap")
+            || line.contains("pgleap")
+            || line.contains("default_transaction_read_only");
+        let is_noise = line.is_empty()
+            || [
+                "--",
+                "\\connect",
+                "\\encoding",
+                "\\restrict",
+                "\\unrestrict",
+                "SET ",
+                "SELECT pg_catalog.set_config",
+            ]
+            .iter()
+            .any(|start| line.starts_with(start));
+        if is_own || is_noise {
+            continue;
+        }
+        // From 16 on, memberships have options, and views do not qualify the columns of their only table.
+        let line = line.replace(" WITH INHERIT TRUE", "").split(" GRANTED BY ").take(1).collect::<String>();
+        let unqualified = |word: &str| word.rsplit('.').take(1).collect::<String>();
+        let line = if object.contains("VIEW;") {
+            line.split_inclusive([' ', '(']).map(unqualified).collect()
+        } else {
+            line
+        };
+        all.push(format!("{database} {object}: {}", line.trim_end_matches(';')));
+    }
+    all
+}
+
+/// Checks the catalogs and all B-tree indexes of a primary from which pgleap has been removed.
+pub async fn require_intact(server: &Server) -> Result<()> {
+    let sql = "SELECT datname::text FROM pg_database WHERE NOT datistemplate";
+    for row in server.connect("postgres").await?.query(sql, &[]).await? {
+        let database: &str = row.get(0);
+        if let Some(found) = server.value(database, include_str!("integrity.sql")).await? {
+            bail!("the catalogs of {database} on {} are damaged: {found}", server.name);
+        }
+        server.execute(database, AMCHECK).await?;
+    }
+    Ok(())
+}

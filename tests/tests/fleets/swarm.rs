@@ -1,0 +1,37 @@
+//! Features in combination. `make swarm` runs other seeds.
+
+use anyhow::{Result, ensure};
+use pgleap_tests::faults;
+use pgleap_tests::ledger::{self, Record};
+use pgleap_tests::scenario::{Options, Scenario};
+use pgleap_tests::swarm::application::Application;
+use pgleap_tests::swarm::{self, judge};
+use pgleap_tests::switching::{self, Side};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_seed() -> Result<()> {
+    swarm::run(faults::seed("PGLEAP_SWARM_SEED")).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twenty_switchovers_while_an_application_creates_tables() -> Result<()> {
+    let mut scenario = Scenario::begin(Options { rows: 50, ..switching::options(&[]) }).await?;
+    let mut application = Application::start(&scenario, &["partitions", "tenants", "swaps"]).await?;
+    scenario.prepare_for_switchover().await?;
+    scenario.load(ledger::Options::light(5.0)).await?;
+    for _ in 0..20 {
+        let switched = scenario.explain(scenario.switch().await).await?;
+        println!("{:.1?}", switched.ended - switched.began);
+    }
+    ensure!(application.stop().await? == 0, "the application has lost connections");
+    let records = scenario.stop_load().await?;
+    records.iter().try_for_each(Record::none_failed)?;
+    for event in scenario.fleet.events().await?.iter().filter(|event| event.kind == "try-failed") {
+        println!("{}", event.message);
+    }
+    scenario.switch().await?;
+    scenario.prove_both_sides(Side::New, &records).await?;
+    judge::require_same_dumps(&scenario).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
