@@ -8,7 +8,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/releases.md` has the rules.
-pub const VERSION: i32 = 6;
+pub const VERSION: i32 = 7;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -30,10 +30,11 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 24] = [
+const FUNCTIONS: [&str; 25] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
+    include_str!("ddl/catalog_writes.sql"),
     include_str!("ddl/text.sql"),
     include_str!("ddl/effects.sql"),
     include_str!("ddl/rewrite.sql"),

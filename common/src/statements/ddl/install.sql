@@ -10,8 +10,11 @@ ALTER TABLE {schema}.copied ENABLE REPLICA TRIGGER receive_rows;
 CREATE CONSTRAINT TRIGGER resume_triggers AFTER INSERT ON {schema}.ddl INITIALLY DEFERRED
   FOR EACH ROW WHEN (NEW.tag = 'TRUNCATE') EXECUTE FUNCTION {schema}.resume_triggers();
 -- ALTER TABLE would refuse, because the migration runs within an INSERT into the table.
-UPDATE pg_trigger SET tgenabled = 'R' WHERE tgrelid = '{schema}.ddl'::regclass AND tgname = 'resume_triggers';
-DO $$ BEGIN PERFORM {schema}.watch_truncates(); END $$;
+DO $$ BEGIN
+  PERFORM {schema}.set_trigger_mode(array_agg(oid), 'R')
+  FROM pg_trigger WHERE tgrelid = '{schema}.ddl'::regclass AND tgname = 'resume_triggers';
+  PERFORM {schema}.watch_truncates();
+END $$;
 
 CREATE EVENT TRIGGER {on_drop} ON sql_drop EXECUTE FUNCTION {schema}.note_dropped();
 CREATE EVENT TRIGGER {on_rewrite} ON table_rewrite EXECUTE FUNCTION {schema}.note_rewritten();

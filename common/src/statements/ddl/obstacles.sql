@@ -30,13 +30,19 @@ BEGIN
 END $$;
 
 -- Removes these triggers before the schema is dropped, which would lock their tables exclusively.
-CREATE FUNCTION {schema}.unwatch_truncates() RETURNS void LANGUAGE plpgsql {settings} AS $$
-DECLARE tables oid[];
+-- It releases its locks between attempts, so that it cannot deadlock with the application's DDL.
+CREATE FUNCTION {schema}.unwatch_truncates() RETURNS void LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
+DECLARE announce regproc := '{schema}.announce_truncate';
 BEGIN
-  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid = '{schema}.announce_truncate'::regproc RETURNING oid, tgrelid),
-    dependencies AS (DELETE FROM pg_depend d USING gone WHERE d.classid = 'pg_trigger'::regclass AND d.objid = gone.oid)
-  SELECT array_agg(tgrelid) INTO tables FROM gone;
-  PERFORM {schema}.invalidate(tables);
+  FOR attempts_left IN REVERSE 600..0 LOOP
+    BEGIN
+      PERFORM {schema}.lock_tables(ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgfoid = announce), 'ROW EXCLUSIVE');
+      PERFORM {schema}.drop_internal_triggers(announce);
+      RETURN;
+    EXCEPTION WHEN lock_not_available THEN
+      IF attempts_left = 0 THEN RAISE; END IF;
+    END;
+  END LOOP;
 END $$;
 
 -- TRUNCATE looks for foreign keys only if the table has triggers. The publisher has checked them. A deferred trigger of

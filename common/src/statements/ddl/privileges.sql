@@ -22,8 +22,8 @@ BEGIN
     EXECUTE statement;
   END LOOP;
   -- ALTER TABLE would refuse, because the migration runs within an INSERT into one of the tables.
-  UPDATE pg_trigger SET tgenabled = 'A' WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';
-  PERFORM {schema}.invalidate(tables);
+  PERFORM {schema}.set_trigger_mode(array_agg(oid), 'A')
+  FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';
 END $$;
 
 -- A database owner who can read every other table can dump the database, and has to remain able to.

@@ -47,10 +47,11 @@ BEGIN
 END $$;
 
 CREATE FUNCTION {schema}.unlist(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE entry oid := (SELECT oid FROM pg_publication_rel WHERE prrelid = of_table AND prpubid = {schema}.publication());
 BEGIN
-  WITH gone AS (DELETE FROM pg_publication_rel WHERE prrelid = of_table AND prpubid = {schema}.publication() RETURNING oid)
-  DELETE FROM pg_depend d USING gone WHERE d.classid = 'pg_publication_rel'::regclass AND d.objid = gone.oid;
-  IF FOUND THEN PERFORM {schema}.invalidate(ARRAY[of_table]); END IF;
+  IF entry IS NULL THEN RETURN; END IF;
+  PERFORM {schema}.lock_tables(ARRAY[of_table], 'ACCESS SHARE');
+  PERFORM {schema}.drop_publication_entries(ARRAY[entry]), {schema}.invalidate(ARRAY[of_table]);
 END $$;
 
 -- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the

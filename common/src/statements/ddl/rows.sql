@@ -6,22 +6,6 @@ BEGIN
   EXECUTE format('ALTER TABLE %s RESET (pgleap)', relation::regclass);
 END $$;
 
--- Opens a cursor over a table that the caller has locked against DDL. The planner would call users' functions in the
--- expressions of its indexes, statistics and constraints as superuser, so they are hidden meanwhile.
-CREATE FUNCTION {schema}.open_rows(relation oid, query text) RETURNS refcursor LANGUAGE plpgsql SET constraint_exclusion = off AS $$
-DECLARE
-  has_index boolean := (SELECT relhasindex FROM pg_class WHERE oid = relation);
-  hidden oid[];
-  opened refcursor;
-BEGIN
-  WITH changed AS (UPDATE pg_statistic_ext SET stxrelid = 0 WHERE stxrelid = relation RETURNING oid) SELECT array_agg(oid) INTO hidden FROM changed;
-  UPDATE pg_class SET relhasindex = false WHERE oid = relation;
-  OPEN opened NO SCROLL FOR EXECUTE query;
-  UPDATE pg_statistic_ext SET stxrelid = relation WHERE oid = ANY (hidden);
-  UPDATE pg_class SET relhasindex = has_index WHERE oid = relation;
-  RETURN opened;
-END $$;
-
 -- Rows are sent as the text of their output functions, so no user's code runs.
 CREATE FUNCTION {schema}.send_rows(relation oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE

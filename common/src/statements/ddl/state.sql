@@ -27,12 +27,6 @@ BEGIN
   RETURN EXISTS (SELECT FROM {schema}.local_changes WHERE key = of_key);
 END $$;
 
--- Makes every process reload a relation after a direct change of the catalogs.
-CREATE FUNCTION {schema}.invalidate(relations oid[]) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-  UPDATE pg_class SET relname = relname WHERE oid = ANY (relations);
-END $$;
-
 -- The relation with this schema and name, or NULL.
 CREATE FUNCTION {schema}.relation(name jsonb) RETURNS oid LANGUAGE sql STABLE AS $$
   SELECT to_regclass(quote_ident(name ->> 0) || '.' || quote_ident(name ->> 1))::oid

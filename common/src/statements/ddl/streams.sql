@@ -117,7 +117,6 @@ DECLARE
   first oid;
   slowest record;
   has_conflicts boolean;
-  guarded oid[];
   previous_timeout constant text := current_setting('lock_timeout');
 BEGIN
   IF NOT {schema}.is_split() THEN RETURN; END IF;
@@ -137,10 +136,7 @@ BEGIN
   UPDATE pg_replication_origin SET roname = 'pg_' || first WHERE roname = 'pgleap_' || first;
   UPDATE pg_subscription SET subenabled = subenabled AND oid = first,
     subslotname = CASE oid WHEN first THEN regexp_replace(subslotname, '_s[0-9]+of[0-9]+$', '') END FROM {schema}.streams() WHERE oid = id;
-  WITH dropped AS (DELETE FROM pg_trigger WHERE tgfoid = '{schema}.guard_stream'::regproc RETURNING oid, tgrelid),
-    dependencies AS (DELETE FROM pg_depend USING dropped WHERE classid = 'pg_trigger'::regclass AND objid = dropped.oid)
-  SELECT array_agg(tgrelid) INTO guarded FROM dropped;
-  PERFORM {schema}.invalidate(guarded);
+  PERFORM {schema}.drop_internal_triggers('{schema}.guard_stream');
   DELETE FROM pg_seclabel WHERE objoid = 0 AND provider = 'pgleap streams';
   IF NOT has_conflicts THEN RETURN; END IF;
   PERFORM {schema}.record_gap('a stream has skipped or repeated a change') WHERE {schema}.is_subscriber();

@@ -23,14 +23,11 @@ BEGIN
 END $$;
 
 CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
-DECLARE tables oid[];
 BEGIN
   IF NOT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') THEN RETURN; END IF;
-  WITH changed AS (UPDATE pg_trigger t SET tgenabled = wanted
-    FROM pg_seclabel, CAST(CASE WHEN NOT is_muted THEN label WHEN label = 'A' THEN 'O' ELSE 'D' END AS "char") AS wanted
-    WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass AND t.oid = objoid AND tgenabled <> wanted RETURNING tgrelid)
-  SELECT array_agg(tgrelid) INTO tables FROM changed;
-  PERFORM {schema}.invalidate(tables) WHERE tables IS NOT NULL;
+  PERFORM {schema}.set_trigger_mode(array_agg(objoid), wanted)
+  FROM pg_seclabel, CAST(CASE WHEN NOT is_muted THEN label WHEN label = 'A' THEN 'O' ELSE 'D' END AS "char") AS wanted
+  WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass GROUP BY wanted;
 END $$;
 
 -- Before the schema is dropped.

@@ -1,0 +1,74 @@
+-- Direct writes to the system catalogs, where no command does the job. docs/catalogs.md has the reasons and the locks.
+
+-- Skips what is not a table, or has been dropped meanwhile.
+CREATE FUNCTION {schema}.lock_tables(tables oid[], mode text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE name text;
+BEGIN
+  FOREACH name IN ARRAY ARRAY(
+    SELECT oid::regclass::text FROM pg_class WHERE oid = ANY (tables) AND relkind IN ('r', 'p') ORDER BY pg_class.oid)
+  LOOP
+    -- A dropped table is printed as its OID.
+    CONTINUE WHEN name ~ '^[0-9]';
+    BEGIN
+      EXECUTE format('LOCK TABLE ONLY %s IN %s MODE', name, mode);
+    EXCEPTION WHEN undefined_table OR invalid_schema_name THEN NULL;
+    END;
+  END LOOP;
+END $$;
+
+-- Makes every process reload relations that the caller keeps from being dropped. It rewrites the row of a system
+-- column, because GRANT writes that of pg_class without any lock, and VACUUM and CREATE INDEX update it in place.
+CREATE FUNCTION {schema}.invalidate(relations oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE pg_attribute SET attname = attname WHERE attrelid = ANY (relations) AND attname = 'cmax';
+END $$;
+
+-- ROW EXCLUSIVE keeps out every command that changes a trigger, but waits neither for writers nor for VACUUM.
+CREATE FUNCTION {schema}.set_trigger_mode(triggers oid[], mode "char") RETURNS void LANGUAGE plpgsql AS $$
+DECLARE tables oid[] := ARRAY(SELECT tgrelid FROM pg_trigger WHERE oid = ANY (triggers) AND tgenabled <> mode);
+BEGIN
+  IF tables = '{}' THEN RETURN; END IF;
+  PERFORM {schema}.lock_tables(tables, 'ROW EXCLUSIVE');
+  UPDATE pg_trigger SET tgenabled = mode WHERE oid = ANY (triggers) AND tgenabled <> mode;
+  PERFORM {schema}.invalidate(tables);
+END $$;
+
+-- Drops the triggers that call this function. The caller keeps DDL away from their tables.
+CREATE FUNCTION {schema}.drop_internal_triggers(function regproc) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE tables oid[];
+BEGIN
+  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid = function RETURNING oid, tgrelid),
+    dependencies AS (DELETE FROM pg_depend USING gone WHERE classid = 'pg_trigger'::regclass AND objid = gone.oid)
+  SELECT array_agg(tgrelid) INTO tables FROM gone;
+  PERFORM {schema}.invalidate(tables);
+END $$;
+
+CREATE FUNCTION {schema}.drop_publication_entries(entries oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM pg_publication_rel WHERE oid = ANY (entries);
+  DELETE FROM pg_depend WHERE classid = 'pg_publication_rel'::regclass AND objid = ANY (entries);
+END $$;
+
+-- Opens a cursor over a table that the caller has locked against DDL. The planner would call users' functions in the
+-- expressions of its indexes, statistics and constraints as superuser, so they are hidden meanwhile.
+CREATE FUNCTION {schema}.open_rows(relation oid, query text) RETURNS refcursor
+LANGUAGE plpgsql SET constraint_exclusion = off AS $$
+DECLARE
+  has_index boolean := (SELECT relhasindex FROM pg_class WHERE oid = relation);
+  hidden oid[] := ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = relation AND 'e' = ANY (stxkind));
+  opened refcursor;
+BEGIN
+  -- An older snapshot may lack an index that the planner sees.
+  IF hidden = '{}' AND current_setting('transaction_isolation') = 'read committed'
+    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = relation AND (indexprs IS NOT NULL OR indpred IS NOT NULL))
+  THEN
+    OPEN opened NO SCROLL FOR EXECUTE query;
+    RETURN opened;
+  END IF;
+  UPDATE pg_statistic_ext SET stxrelid = 0 WHERE oid = ANY (hidden);
+  UPDATE pg_class SET relhasindex = false WHERE oid = relation;
+  OPEN opened NO SCROLL FOR EXECUTE query;
+  UPDATE pg_statistic_ext SET stxrelid = relation WHERE oid = ANY (hidden);
+  UPDATE pg_class SET relhasindex = has_index WHERE oid = relation;
+  RETURN opened;
+END $$;
