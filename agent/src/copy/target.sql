@@ -3,10 +3,9 @@
 -- A replicated TRUNCATE skips the unloaded tables, and would then fail for their foreign keys. It looks for those only if
 -- the table has triggers, which do not fire in an apply worker anyway.
 CREATE FUNCTION {copy}.hide_foreign_keys() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relhastriggers AND relkind = 'r' AND oid IN (SELECT confrelid FROM pg_constraint WHERE contype = 'f'));
 BEGIN
-  UPDATE pg_class SET relhastriggers = false WHERE oid = ANY (tables);
+  PERFORM {schema}.show_triggers(array_agg(oid), false) FROM pg_class
+  WHERE relhastriggers AND relkind = 'r' AND oid IN (SELECT confrelid FROM pg_constraint WHERE contype = 'f');
 END $$;
 
 -- Extensions and event triggers may have filled tables that are empty on the publisher.
@@ -177,7 +176,7 @@ END $$;
 
 CREATE FUNCTION {copy}.finish() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  UPDATE pg_class SET relhastriggers = true WHERE NOT relhastriggers AND oid IN (SELECT tgrelid FROM pg_trigger);
+  PERFORM {schema}.show_triggers(ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger), true);
   -- Step validate compares every table.
   DELETE FROM {schema}.ddl WHERE tag = 'COMPARE';
   DROP SCHEMA {copy} CASCADE;

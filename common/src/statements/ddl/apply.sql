@@ -108,6 +108,7 @@ DECLARE
     OR coalesce(NEW.facts ? 'tables', false);
   by_hand text := format('apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.', NEW.id)
     || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
+  shown oid[];
 BEGIN
   IF NOT {schema}.admit(NEW) THEN RETURN NULL; END IF;
   -- For the rows that may follow.
@@ -117,8 +118,10 @@ BEGIN
   -- No agent builds indexes in the background yet.
   IF NEW.tag = 'CREATE INDEX' AND {schema}.is_seeding() THEN NEW.facts := NEW.facts - 'later'; END IF;
   PERFORM {schema}.before_replay(NEW.facts);
+  shown := {schema}.show_foreign_keys(NEW.facts);
   IF NEW.tag = 'DEFINITION' THEN
     PERFORM {schema}.receive_definition(NEW.facts);
+    PERFORM {schema}.show_triggers(shown, false);
     RETURN NEW;
   ELSIF NEW.tag = 'TRUNCATE' THEN
     PERFORM {schema}.suspend_triggers({schema}.relation(NEW.facts -> 'truncated'));
@@ -174,6 +177,7 @@ BEGIN
     END;
     PERFORM {schema}.mute_triggers(true);
   END IF;
+  PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   PERFORM {schema}.add_equality({schema}.with_descendants(id)) FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;

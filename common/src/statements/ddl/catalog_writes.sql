@@ -72,3 +72,15 @@ BEGIN
   UPDATE pg_class SET relhasindex = has_index WHERE oid = relation;
   RETURN opened;
 END $$;
+
+-- Hides or shows the triggers of these tables, and with them their foreign keys. Returns the tables that it changed.
+CREATE FUNCTION {schema}.show_triggers(tables oid[], are_shown boolean) RETURNS oid[]
+LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE changed oid[] := ARRAY(SELECT oid FROM pg_class c WHERE oid = ANY (tables) AND relhastriggers <> are_shown
+  AND EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid OFFSET 0));
+BEGIN
+  IF changed = '{}' THEN RETURN changed; END IF;
+  PERFORM {schema}.lock_tables(changed, 'SHARE UPDATE EXCLUSIVE');
+  UPDATE pg_class SET relhastriggers = are_shown WHERE oid = ANY (changed);
+  RETURN changed;
+END $$;

@@ -50,16 +50,23 @@ END $$;
 CREATE FUNCTION {schema}.suspend_triggers(relation oid) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF relation IS NULL OR {schema}.is_unusable(relation, '{}') THEN RETURN; END IF;
-  PERFORM {schema}.lock_against_ddl(relation);
-  UPDATE pg_class SET relhastriggers = false WHERE oid = relation;
+  PERFORM {schema}.show_triggers(ARRAY[relation], false);
   PERFORM {schema}.remember('suspended', coalesce({schema}.recall('suspended'), '[]') || to_jsonb(relation));
 END $$;
-ALTER FUNCTION {schema}.suspend_triggers SET pgleap.local = 'internal';
 
 CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
 BEGIN
-  UPDATE pg_class SET relhastriggers = true WHERE oid = ANY (ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid));
+  PERFORM {schema}.show_triggers(ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid), true);
   RETURN NULL;
+END $$;
+
+-- A TRUNCATE or the initial copy may have hidden foreign keys that a statement such as DETACH PARTITION has to change.
+-- Shows those of the statement's tables, and returns the tables whose triggers have to be hidden again.
+CREATE FUNCTION {schema}.show_foreign_keys(facts jsonb) RETURNS oid[] LANGUAGE plpgsql AS $$
+BEGIN
+  IF {schema}.recall('suspended') IS NULL AND NOT {schema}.is_seeding() THEN RETURN '{}'; END IF;
+  RETURN {schema}.show_triggers(ARRAY(SELECT unnest({schema}.with_descendants({schema}.relation(one -> 'name')))
+    FROM jsonb_array_elements(coalesce(facts -> 'outlines', facts -> 'definitions')) AS one), true);
 END $$;
 
 -- In a table without a key, the apply worker finds a row by comparing each column with its type's default operator class.

@@ -97,7 +97,7 @@ BEGIN
   -- DROP TRIGGER would lock out readers. Type 31 is BEFORE any change of a row, and 34 is BEFORE TRUNCATE.
   PERFORM {schema}.add_internal_trigger(t, '!' || first.subname, '{schema}.guard_stream', CASE WHEN t = ANY (shared) THEN 31 ELSE 34 END, 'R', 'a')
   FROM unnest(guarded) AS t;
-  UPDATE pg_class SET relhastriggers = true WHERE oid = ANY (guarded);
+  PERFORM {schema}.show_triggers(guarded, true), {schema}.invalidate(guarded);
 END $$;
 
 -- Whether a stream other than the first has skipped a change because its row was missing, or a manual REFRESH PUBLICATION has
