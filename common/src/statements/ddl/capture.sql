@@ -72,6 +72,7 @@ BEGIN
       UNION ALL SELECT FROM pg_inherits WHERE inhrelid = ANY (relations)) THEN
     PERFORM {schema}.watch_truncates();
   END IF;
+  IF tag = 'ALTER TABLE' THEN PERFORM {schema}.keep_watching_truncates(relations, span); END IF;
   IF tag ~ ' (TABLE|TRIGGER)$' THEN
     PERFORM {schema}.note_changed_triggers(relations, span, {schema}.is_replay()
       OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());

@@ -3,6 +3,17 @@
 -- Agents read the number from the catalog.
 CREATE FUNCTION {schema}.sql_version() RETURNS int LANGUAGE sql STABLE AS 'SELECT {version}';
 
+-- Repairs what statements have done to pgleap's catalog entries without an event trigger noticing it.
+CREATE FUNCTION {schema}.repair_catalogs() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  BEGIN
+    PERFORM {schema}.set_trigger_mode(array_agg(oid), 'A')
+    FROM pg_trigger WHERE tgfoid = '{schema}.announce_truncate'::regproc;
+  -- The next round tries again.
+  EXCEPTION WHEN lock_not_available THEN NULL;
+  END;
+END $$;
+
 -- The agent of each primary calls this every few seconds, and before a switchover. Returns the names of tables that are
 -- not published yet because others have locked them.
 CREATE FUNCTION {schema}.maintain(is_publisher boolean) RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
@@ -10,6 +21,7 @@ BEGIN
   DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.state s
     WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key NOT IN ('owners', 'clustered') ELSE s.at < now() - interval '1 min'
       AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
+  PERFORM {schema}.repair_catalogs();
   -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
   PERFORM {schema}.watch_truncates();
   -- A switchover does this itself, unless the trigger arrived in its last moment or a failover interrupted it.

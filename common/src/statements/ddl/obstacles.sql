@@ -29,6 +29,14 @@ BEGIN
   END LOOP;
 END $$;
 
+-- DISABLE TRIGGER ALL and ENABLE TRIGGER ALL also change that trigger. This reverts what the present statement did.
+CREATE FUNCTION {schema}.keep_watching_truncates(relations oid[], span bigint[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.set_trigger_mode(array_agg(oid), 'A') FROM pg_trigger
+  WHERE tgrelid = ANY (ARRAY(SELECT unnest({schema}.with_descendants(root)) FROM unnest(relations) AS root))
+    AND tgfoid = '{schema}.announce_truncate'::regproc AND tgenabled <> 'A' AND {schema}.is_written(xmin, cmin, span);
+END $$;
+
 -- Removes these triggers before the schema is dropped, which would lock their tables exclusively.
 -- It releases its locks between attempts, so that it cannot deadlock with the application's DDL.
 CREATE FUNCTION {schema}.unwatch_truncates() RETURNS void LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
