@@ -27,11 +27,12 @@ pub fn schema_of(publication: &str) -> &str {
 }
 
 /// Drops a publication if it exists. Its list of tables is deleted first, because dropping would lock each entry, and
-/// thousands of them would exhaust the lock table.
+/// thousands of them would exhaust the lock table. It waits for transactions that have added a table to the list.
 pub fn drop_publication(name: &str) -> String {
     format!(
-        "WITH gone AS (DELETE FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = {}) RETURNING oid) \
-         DELETE FROM pg_depend USING gone WHERE classid = 'pg_publication_rel'::regclass AND objid = gone.oid; DROP PUBLICATION IF EXISTS {}",
+        "SELECT FROM pg_publication WHERE pubname = {0} FOR UPDATE; \
+         WITH gone AS (DELETE FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = {0}) RETURNING oid) \
+         DELETE FROM pg_depend USING gone WHERE classid = 'pg_publication_rel'::regclass AND objid = gone.oid; DROP PUBLICATION IF EXISTS {1}",
         literal(name).trim_start(),
         ident(name)
     )

@@ -6,6 +6,12 @@ CREATE FUNCTION {schema}.sql_version() RETURNS int LANGUAGE sql STABLE AS 'SELEC
 -- Repairs what statements have done to pgleap's catalog entries without an event trigger noticing it.
 CREATE FUNCTION {schema}.repair_catalogs() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  -- All tables are listed at once without locking them, so a concurrent DROP TABLE leaves its entries behind.
+  PERFORM {schema}.drop_publication_entries(array_agg(oid)) FROM pg_publication_rel
+  WHERE prpubid = (SELECT {schema}.publication()) AND NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = prrelid)
+  HAVING count(*) > 0;
+  PERFORM {schema}.subscribe(array_agg(srrelid), '{}') FROM pg_subscription_rel
+  WHERE NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = srrelid) HAVING count(*) > 0;
   BEGIN
     PERFORM {schema}.set_trigger_mode(array_agg(oid), 'A')
     FROM pg_trigger WHERE tgfoid = '{schema}.announce_truncate'::regproc;

@@ -43,6 +43,13 @@ END $$;
 CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE publication oid := {schema}.publication();
 BEGIN
+  -- An entry that outlives its publication makes UPDATE fail in its table. Whoever drops the publication locks this row
+  -- first, so it either waits for the new entries or is noticed here.
+  BEGIN
+    PERFORM FROM pg_publication WHERE oid = publication FOR KEY SHARE SKIP LOCKED;
+    IF NOT FOUND THEN RETURN; END IF;
+  EXCEPTION WHEN serialization_failure THEN RETURN;
+  END;
   {list_tables}
 END $$;
 
