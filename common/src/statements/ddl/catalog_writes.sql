@@ -84,3 +84,29 @@ BEGIN
   UPDATE pg_class SET relhastriggers = are_shown WHERE oid = ANY (changed);
   RETURN changed;
 END $$;
+
+-- Turns a relation into a plain table without triggers, rules or CHECK constraints, and truncates it unless its
+-- readers have to continue. The rows have passed all of these on the publisher, where their side effects have happened.
+-- Returns what `restore_checks` needs. Except in the initial copy, no other transaction ever sees the change.
+CREATE FUNCTION {schema}.empty_without_checks(relation oid, keep_readers boolean) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE saved jsonb;
+BEGIN
+  PERFORM {schema}.lock_against_ddl(relation);
+  SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks, relreplident)
+  INTO saved FROM pg_class WHERE oid = relation;
+  -- As a table, a materialized view is in users' publications FOR ALL TABLES, so DELETE needs a replica identity.
+  UPDATE pg_class SET relkind = 'r', relhastriggers = false, relhasrules = false, relchecks = 0, relispopulated = true,
+    relreplident = CASE relkind WHEN 'm' THEN 'f' ELSE relreplident END
+  WHERE oid = relation;
+  IF NOT keep_readers THEN EXECUTE format('TRUNCATE ONLY %s', relation::regclass); END IF;
+  RETURN saved;
+END $$;
+ALTER FUNCTION {schema}.empty_without_checks SET pgleap.local = 'internal' SET client_min_messages = error;
+
+-- Before SQL version 7, `saved` had four elements.
+CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS $$
+  UPDATE pg_class SET relkind = (saved ->> 0)::"char", relhastriggers = (saved ->> 1)::boolean,
+    relhasrules = (saved ->> 2)::boolean, relchecks = (saved ->> 3)::int,
+    relreplident = coalesce(CASE saved ->> 0 WHEN 'm' THEN (saved ->> 4)::"char" END, relreplident)
+  WHERE oid = relation;
+$$;

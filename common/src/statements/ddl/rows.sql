@@ -42,25 +42,6 @@ BEGIN
   DELETE FROM {schema}.copied WHERE id = sent;
 END $$;
 
--- Turns a relation into a plain table without triggers, rules or CHECK constraints, and truncates it unless its
--- readers have to continue. The rows have passed all of these on the publisher, where their side effects have happened.
--- Returns what `restore_checks` needs. No other transaction ever sees the change.
-CREATE FUNCTION {schema}.empty_without_checks(relation oid, keep_readers boolean) RETURNS jsonb LANGUAGE plpgsql AS $$
-DECLARE saved jsonb;
-BEGIN
-  PERFORM {schema}.lock_against_ddl(relation);
-  saved := (SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks) FROM pg_class WHERE oid = relation);
-  UPDATE pg_class SET relkind = 'r', relhastriggers = false, relhasrules = false, relchecks = 0, relispopulated = true WHERE oid = relation;
-  IF NOT keep_readers THEN EXECUTE format('TRUNCATE ONLY %s', relation::regclass); END IF;
-  RETURN saved;
-END $$;
-ALTER FUNCTION {schema}.empty_without_checks SET pgleap.local = 'internal' SET client_min_messages = error;
-
-CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS $$
-  UPDATE pg_class SET relkind = (saved ->> 0)::"char", relhastriggers = (saved ->> 1)::boolean, relhasrules = (saved ->> 2)::boolean,
-    relchecks = (saved ->> 3)::int WHERE oid = relation
-$$;
-
 -- Inserts the rows as the table's owner, whose functions its domains and indexes may call. They go through a view of the
 -- superuser, so the owner needs no privilege on the table or its schema.
 CREATE FUNCTION {schema}.receive_rows() RETURNS trigger LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET client_min_messages = error AS $$
