@@ -69,7 +69,7 @@ BEGIN
   IF NOT FOUND THEN RETURN; END IF;
   UPDATE pg_index SET indislive = false, indisready = false, indisvalid = false WHERE indrelid = of_table;
   UPDATE pg_attribute SET attgenerated = '' WHERE attrelid = of_table AND attgenerated = 's';
-  UPDATE pg_attribute SET attnotnull = false WHERE attrelid = of_table AND attgenerated = 'v';
+  PERFORM {schema}.enforce_not_null(of_table, saved -> 'virtual', false) FROM {copy}.tables WHERE relation = of_table;
   UPDATE pg_class SET relispartition = false WHERE oid = of_table;
 END $$;
 
@@ -96,7 +96,7 @@ BEGIN
   PERFORM {schema}.lock_against_ddl(of_table), {schema}.restore_checks(of_table, was -> 'checks');
   UPDATE pg_class SET relispartition = (was -> 'is_partition')::boolean, relispopulated = has_rows WHERE oid = of_table;
   UPDATE pg_attribute SET attgenerated = 's' WHERE attrelid = of_table AND was -> 'generated' @> to_jsonb(attnum);
-  UPDATE pg_attribute SET attnotnull = true WHERE attrelid = of_table AND was -> 'virtual' @> to_jsonb(attnum);
+  PERFORM {schema}.enforce_not_null(of_table, was -> 'virtual', true);
   UPDATE {copy}.tables SET saved = NULL, lsn = at::pg_lsn WHERE relation = of_table;
   DELETE FROM {copy}.pieces WHERE relation = of_table;
 END $$;

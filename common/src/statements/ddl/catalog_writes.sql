@@ -85,6 +85,13 @@ BEGIN
   RETURN changed;
 END $$;
 
+-- Switches the enforcement of NOT NULL, and leaves the constraints as they are. `columns` has their numbers.
+CREATE FUNCTION {schema}.enforce_not_null(relation oid, columns jsonb, is_enforced boolean) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+  UPDATE pg_attribute SET attnotnull = is_enforced WHERE attrelid = relation AND columns @> to_jsonb(attnum);
+END $$;
+
 -- Turns a relation into a plain table without triggers, rules or CHECK constraints, and truncates it unless its
 -- readers have to continue. The rows have passed all of these on the publisher, where their side effects have happened.
 -- Returns what `restore_checks` needs. Except in the initial copy, no other transaction ever sees the change.
@@ -92,8 +99,10 @@ CREATE FUNCTION {schema}.empty_without_checks(relation oid, keep_readers boolean
 DECLARE saved jsonb;
 BEGIN
   PERFORM {schema}.lock_against_ddl(relation);
-  SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks, relreplident)
+  SELECT jsonb_build_array(relkind, relhastriggers, relhasrules, relchecks, relreplident,
+    {schema}.unvalidated_not_null(relation))
   INTO saved FROM pg_class WHERE oid = relation;
+  PERFORM {schema}.enforce_not_null(relation, saved -> 5, false);
   -- As a table, a materialized view is in users' publications FOR ALL TABLES, so DELETE needs a replica identity.
   UPDATE pg_class SET relkind = 'r', relhastriggers = false, relhasrules = false, relchecks = 0, relispopulated = true,
     relreplident = CASE relkind WHEN 'm' THEN 'f' ELSE relreplident END
@@ -109,4 +118,5 @@ CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void 
     relhasrules = (saved ->> 2)::boolean, relchecks = (saved ->> 3)::int,
     relreplident = coalesce(CASE saved ->> 0 WHEN 'm' THEN (saved ->> 4)::"char" END, relreplident)
   WHERE oid = relation;
+  SELECT {schema}.enforce_not_null(relation, saved -> 5, true);
 $$;

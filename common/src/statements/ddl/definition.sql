@@ -84,7 +84,12 @@ LANGUAGE sql STABLE {portable} AS $$
         'ALTER SEQUENCE %1$s OWNER TO %4$I; ALTER SEQUENCE %1$s OWNED BY %5$s.%6$I', sequence, type, options, owner, r.name, of_column), NULL, NULL::name, NULL::oid
       FROM r, {schema}.own_sequences(id) WHERE identity IS NULL
     UNION ALL SELECT 'not null ' || attname, 2, format('%s ALTER %I SET NOT NULL', alter_table, attname),
-        format('%s ALTER %I DROP NOT NULL', alter_table, attname), owner, NULL FROM r, a WHERE attnotnull
+        format('%s ALTER %I DROP NOT NULL', alter_table, attname), owner, NULL
+      FROM r, a WHERE attnotnull AND attnum <> ALL ({schema}.unvalidated_not_null(id))
+    UNION ALL SELECT 'unvalidated not null ' || conname, 10,
+        format('%s ADD CONSTRAINT %I %s', alter_table, conname, pg_get_constraintdef(k.oid)),
+        format('%s DROP CONSTRAINT IF EXISTS %I', alter_table, conname), owner, NULL
+      FROM r, pg_constraint k WHERE conrelid = id AND contype = 'n' AND NOT convalidated AND conislocal
     UNION ALL SELECT 'default ' || attname, 2, alter_column || 'SET DEFAULT ' || pg_get_expr(adbin, id), alter_column || 'DROP DEFAULT', owner, NULL
       FROM r, a JOIN pg_attrdef ON adrelid = id AND adnum = attnum WHERE a.attgenerated = ''
     UNION ALL SELECT 'statistics target ' || attname, 2, alter_column || 'SET STATISTICS ' || attstattarget, alter_column || 'SET STATISTICS -1', NULL, NULL
@@ -279,6 +284,7 @@ BEGIN
         AND (p ->> 'key', p ->> 'state') NOT IN (SELECT key, state FROM {schema}.parts(one.id)) AND NOT {schema}.is_unusable({schema}.relation(p -> 'other'), ids)) LOOP
       CONTINUE WHEN definition ->> 'key' ^@ 'MAINTAIN ' AND current_setting('server_version_num')::int < 170000;
       CONTINUE WHEN definition ->> 'key' ^@ 'compression ' AND {schema}.major() < 14;
+      CONTINUE WHEN definition ->> 'key' ^@ 'unvalidated not null ' AND {schema}.major() < 18;
       PERFORM {schema}.run_part(definition);
     END LOOP;
   END LOOP;

@@ -37,7 +37,8 @@ $$;
 CREATE FUNCTION {schema}.create_table(id oid, if_not_exists text DEFAULT '') RETURNS text LANGUAGE sql STABLE {portable} AS $$
   SELECT format('CREATE %sTABLE %s%s (%s)%s%s%s', CASE WHEN c.relpersistence = 'u' AND c.relkind = 'r' THEN 'UNLOGGED ' END, if_not_exists, id::regclass,
     (SELECT string_agg(concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
-       'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation, CASE WHEN a.attnotnull THEN 'NOT NULL' END,
+       'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation,
+       CASE WHEN a.attnotnull AND a.attnum <> ALL ({schema}.unvalidated_not_null(id)) THEN 'NOT NULL' END,
        'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id) || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END), ', ' ORDER BY a.attnum)
      FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
      WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped),

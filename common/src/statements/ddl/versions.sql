@@ -2,6 +2,12 @@
 
 CREATE FUNCTION {schema}.major() RETURNS int LANGUAGE sql STABLE AS $$ SELECT current_setting('server_version_num')::int / 10000 $$;
 
+-- The columns whose NOT NULL constraint is NOT VALID, which version 18 allows. They may contain nulls.
+CREATE FUNCTION {schema}.unvalidated_not_null(relation oid) RETURNS int2[] LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN ARRAY(SELECT conkey[1] FROM pg_constraint WHERE conrelid = relation AND contype = 'n' AND NOT convalidated);
+END $$;
+
 -- Adds a trigger that dumps omit, without the lock of CREATE TRIGGER. `dependency` is the type of that on its function.
 CREATE FUNCTION {schema}.add_internal_trigger(relation oid, name text, function regproc, type int, mode "char", dependency "char") RETURNS void LANGUAGE plpgsql AS $$
 DECLARE id oid;
