@@ -306,3 +306,31 @@ CREATE UNIQUE INDEX ON m (id);
 CREATE PUBLICATION :schema FOR ALL TABLES;
 REFRESH MATERIALIZED VIEW CONCURRENTLY m;
 DROP PUBLICATION :schema;
+
+-- case: converted_key_that_a_partitioned_table_references
+CREATE FUNCTION f(i int) RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN i; END';
+CREATE TABLE r (id int PRIMARY KEY);
+CREATE TABLE p (id int PRIMARY KEY CONSTRAINT to_r REFERENCES r ON DELETE CASCADE) PARTITION BY RANGE (id);
+CREATE TABLE p1 PARTITION OF p FOR VALUES FROM (0) TO (10);
+CREATE TABLE p2 PARTITION OF p DEFAULT PARTITION BY LIST (id);
+CREATE TABLE p21 PARTITION OF p2 DEFAULT;
+COMMENT ON CONSTRAINT to_r ON p IS 'kept';
+INSERT INTO r VALUES (1), (11);
+INSERT INTO p VALUES (1), (11);
+ALTER TABLE r ALTER id TYPE bigint USING f(id);
+
+-- case: converted_key_of_a_partitioned_table
+CREATE FUNCTION f(i int) RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN i; END';
+CREATE TABLE r (k int, id int, PRIMARY KEY (k, id)) PARTITION BY LIST (k);
+CREATE TABLE r1 PARTITION OF r FOR VALUES IN (1);
+CREATE TABLE r2 PARTITION OF r FOR VALUES IN (2);
+CREATE TABLE c (k int, id int PRIMARY KEY, FOREIGN KEY (k, id) REFERENCES r);
+ALTER TABLE r DETACH PARTITION r1;
+INSERT INTO r VALUES (2, 1);
+INSERT INTO c VALUES (2, 1);
+ALTER TABLE r ALTER id TYPE bigint USING f(id);
+-- Dumps omit the keys that reference partitions. This fails on a cluster where one of them is not valid.
+CREATE FUNCTION are_valid() RETURNS boolean LANGUAGE sql AS $$
+  SELECT bool_and(convalidated) FROM pg_catalog.pg_constraint WHERE conname ^@ 'c_k_id_fkey' $$;
+ALTER TABLE c ADD CONSTRAINT probe CHECK (are_valid());
+ALTER TABLE c DROP CONSTRAINT probe;

@@ -30,7 +30,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 25] = [
+const FUNCTIONS: [&str; 26] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -47,6 +47,7 @@ const FUNCTIONS: [&str; 25] = [
     include_str!("ddl/local.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
+    include_str!("ddl/foreign_keys.sql"),
     include_str!("ddl/apply.sql"),
     include_str!("ddl/definition.sql"),
     include_str!("ddl/resync.sql"),

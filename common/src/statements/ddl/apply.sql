@@ -3,7 +3,6 @@
 -- Runs one statement, and raises an error unless its result is the publisher's.
 CREATE FUNCTION {schema}.replay(entry {schema}.ddl, statement text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  foreign_keys jsonb;
   relation oid;
   replay jsonb;
   one record;
@@ -14,9 +13,6 @@ BEGIN
     FOREACH relation IN ARRAY ARRAY(SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'empty') AS t) LOOP
       PERFORM {schema}.restore_checks(relation, {schema}.empty_without_checks(relation, false)) WHERE relation IS NOT NULL;
     END LOOP;
-    WITH suspended AS (UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND convalidated
-      AND confrelid IN (SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'referenced') AS t) RETURNING conrelid, conname)
-    SELECT jsonb_agg(jsonb_build_array(conrelid, conname)) INTO foreign_keys FROM suspended;
   END IF;
   PERFORM {schema}.unlist({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'unlogged') AS t;
   PERFORM {schema}.remember('replay', '{"objects": [], "dropped": {}}'), {schema}.next_span(),
@@ -28,10 +24,11 @@ BEGIN
       {schema}.add_labels((entry.facts ->> 'object')::regtype, ARRAY(SELECT jsonb_array_elements_text(entry.facts -> 'labels')::name))))));
   ELSIF entry.tag LIKE '% EXTENSION' AND entry.facts ? 'superuser' THEN
     PERFORM {schema}.run_unrestricted(entry.role, statement, entry.settings);
+  ELSIF entry.facts ? 'empty' THEN
+    PERFORM {schema}.run_without_validation(entry, statement, false);
   ELSE
     PERFORM {schema}.run_as(entry.role, statement, entry.settings);
   END IF;
-  UPDATE pg_constraint SET convalidated = true FROM jsonb_array_elements(foreign_keys) AS k WHERE conrelid = (k ->> 0)::oid AND conname = (k ->> 1)::name;
   IF entry.facts ? 'unverified' THEN RETURN; END IF;
   -- A stale table differs anyway, and will get the publisher's definition.
   IF (SELECT bool_and({schema}.is_stale({schema}.relation(o -> 'name'))) FROM jsonb_array_elements(entry.facts -> 'outlines') AS o) THEN

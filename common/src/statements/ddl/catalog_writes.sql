@@ -120,3 +120,25 @@ CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void 
   WHERE oid = relation;
   SELECT {schema}.enforce_not_null(relation, saved -> 5, true);
 $$;
+
+-- Marks a foreign key as valid or not, with the keys that PostgreSQL has derived from it for partitions.
+CREATE FUNCTION {schema}.set_validated(of_table oid, foreign_key name, is_valid boolean) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+  keys oid[];
+  tables oid[];
+BEGIN
+  WITH RECURSIVE family(id, relation) AS (
+    SELECT oid, conrelid FROM pg_constraint WHERE conrelid = of_table AND conname = foreign_key AND contype = 'f'
+    UNION SELECT k.oid, conrelid FROM family JOIN pg_constraint k ON conparentid = id)
+  SELECT array_agg(id), array_agg(relation) INTO keys, tables FROM family;
+  -- The lock of VALIDATE CONSTRAINT would make replication wait for a concurrent index build.
+  PERFORM {schema}.lock_tables(tables, 'ROW EXCLUSIVE');
+  UPDATE pg_constraint SET convalidated = is_valid WHERE oid = ANY (keys);
+  PERFORM {schema}.invalidate(tables);
+END $$;
+
+-- The publisher's definitions call this.
+CREATE FUNCTION {schema}.declare_valid(of_table oid, foreign_key name) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.set_validated(of_table, foreign_key, true)
+$$;

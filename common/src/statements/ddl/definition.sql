@@ -182,13 +182,6 @@ LANGUAGE sql STABLE {portable} AS $$
     CASE WHEN other IS NOT NULL THEN {schema}.names(ARRAY[other]) -> 0 END FROM part
 $$;
 
-CREATE FUNCTION {schema}.declare_valid(of_table oid, foreign_key name) RETURNS void LANGUAGE sql AS $$
-  WITH RECURSIVE family(id) AS (SELECT oid FROM pg_constraint WHERE conrelid = of_table AND conname = foreign_key
-    UNION SELECT k.oid FROM family JOIN pg_constraint k ON conparentid = id)
-  UPDATE pg_constraint SET convalidated = true FROM family WHERE oid = id;
-  SELECT {schema}.invalidate(ARRAY[of_table])
-$$;
-
 -- A table with its descendants and the views that depend on them, each after what it depends on. Materialized views are
 -- included if their rows can be sent.
 CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE {portable} AS $$
