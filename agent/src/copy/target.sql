@@ -184,4 +184,8 @@ END $$;
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {copy} FROM PUBLIC;
 -- Default privileges must not apply.
-UPDATE pg_namespace SET nspacl = NULL WHERE oid = '{copy}'::regnamespace;
+DO $$ BEGIN
+  EXECUTE concat('REVOKE ALL ON SCHEMA {copy} FROM PUBLIC', (
+    SELECT string_agg(DISTINCT ', ' || grantee::regrole, '') FROM pg_namespace, aclexplode(nullif(nspacl, '{}'))
+    WHERE oid = '{copy}'::regnamespace AND grantee NOT IN (0, nspowner)));
+END $$;

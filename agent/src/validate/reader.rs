@@ -10,16 +10,20 @@ use tokio_postgres::{Error, Row};
 
 use crate::pg::sql::{Session, ident, literal};
 
-/// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail.
+/// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail; see
+/// `drop_unused_readers` in `owners.sql`. REVOKE removes the dependencies of privileges.
 /// Members of `pg_read_all_data` can use this session's temporary schema. So only the bootstrap superuser (10) gets
 /// EXECUTE, and what a previous owner may have altered is reset.
-const PREPARE: &str = "DECLARE owner oid := OWNER; \
+const PREPARE: &str = "DECLARE owner oid := OWNER; grantee regrole; \
     acl aclitem[] := ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]; BEGIN \
     IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
     IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
       CREATE FUNCTION pg_temp.pgleap_read(query text, given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
       AS BODY; \
     END IF; \
+    FOR grantee IN SELECT DISTINCT a.grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) AS a \
+      WHERE oid = to_regproc('pg_temp.pgleap_read') AND a.grantee NOT IN (0, 10) \
+    LOOP EXECUTE format('REVOKE ALL ON FUNCTION pg_temp.pgleap_read FROM %s CASCADE', grantee); END LOOP; \
     UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL WHERE oid = to_regproc('pg_temp.pgleap_read') \
       AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
 

@@ -35,6 +35,11 @@ const PREWARM: (&str, &str) = (
     "RETURNS int8 LANGUAGE c AS '$libdir/pg_prewarm', 'pg_prewarm'",
 );
 
+/// Revokes the default privileges of the function that `pgleap.function` names.
+const REVOKE: &str = "DO $$ DECLARE id regprocedure := current_setting('pgleap.function'); BEGIN \
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC%s', id, (SELECT string_agg(', ' || grantee::regrole, '') \
+      FROM pg_proc, aclexplode(nullif(proacl, '{}')) WHERE oid = id AND grantee NOT IN (0, proowner))); END $$";
+
 /// The forks of users' relations, by file (`$1`) or by key (`$2`). TOAST tables and their indexes are named after OIDs, so
 /// their keys name their table. Locked relations are left out.
 const RELATIONS: &str = "SELECT c.oid, c.relfilenode, key, fork, coalesce(pg_relation_size(c.oid, fork) / current_setting('block_size')::int, 0)::oid \
@@ -60,7 +65,7 @@ async fn install(session: &Session, schema: &str, (signature, definition): (&str
         {
             let create = format!(
                 "SELECT set_config('pgleap.local', 'internal', true), set_config('session_replication_role', 'replica', true); \
-                 CREATE FUNCTION {name} {definition}; UPDATE pg_proc SET proacl = ARRAY[makeaclitem(proowner, proowner, 'EXECUTE', false)] WHERE oid = {}::regprocedure",
+                 CREATE FUNCTION {name} {definition}; SET LOCAL pgleap.function = {}; {REVOKE}",
                 literal(&name)
             );
             session.batch_execute(&create).await.with_context(context)?;

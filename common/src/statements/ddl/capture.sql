@@ -163,6 +163,7 @@ BEGIN
     PERFORM {schema}.send(TG_TAG, sources[1] ->> 'statement', '{}', '{}', 'it could not be recorded: ' || SQLERRM, role)
     WHERE current_setting('pgleap.local', true) IS DISTINCT FROM 'on';
   END;
+  IF TG_TAG = 'DROP OWNED' AND NOT is_replay THEN PERFORM {schema}.drop_unused_readers(true); END IF;
 END $$;
 
 CREATE FUNCTION {schema}.before_ddl() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$

@@ -6,6 +6,7 @@ CREATE FUNCTION {schema}.sql_version() RETURNS int LANGUAGE sql STABLE AS 'SELEC
 -- Repairs what statements have done to pgleap's catalog entries without an event trigger noticing it.
 CREATE FUNCTION {schema}.repair_catalogs() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  PERFORM {schema}.drop_unused_readers(false);
   -- All tables are listed at once without locking them, so a concurrent DROP TABLE leaves its entries behind.
   PERFORM {schema}.drop_publication_entries(array_agg(oid)) FROM pg_publication_rel
   WHERE prpubid = (SELECT {schema}.publication()) AND NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = prrelid)

@@ -123,3 +123,25 @@ BEGIN
     EXECUTE statement;
   END LOOP;
 END $$;
+
+-- The agent reads tables through functions that belong to their owners. No dependency records that: it would make
+-- DROP ROLE fail, and REASSIGN OWNED by anyone but a superuser. pg_dump fails at a function whose owner is gone, so
+-- this drops those. DROP OWNED usually precedes DROP ROLE, so it also takes those of roles that no longer own a table.
+CREATE FUNCTION {schema}.drop_unused_readers(after_drop_owned boolean) RETURNS void LANGUAGE plpgsql
+SET lock_timeout = '100ms' SET pgleap.local = 'internal' SET session_replication_role = replica AS $$
+DECLARE name text;
+BEGIN
+  FOREACH name IN ARRAY ARRAY(
+    SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
+    WHERE (proname ~ '^read_as_' AND nspname = {schema_name} OR proname ~ '^pgleap_read' AND nspname ~ '^pg_temp_')
+      AND proowner >= 16384 AND NOT EXISTS (SELECT FROM pg_authid r WHERE r.oid = proowner
+        AND (NOT after_drop_owned OR EXISTS (SELECT FROM pg_class WHERE relowner = r.oid AND relkind IN ('r', 'm')))))
+  LOOP
+    BEGIN
+      EXECUTE 'DROP FUNCTION ' || name;
+    EXCEPTION WHEN OTHERS THEN
+      -- `maintain` tries again.
+      RAISE LOG 'pgleap: could not drop function %: %', name, SQLERRM;
+    END;
+  END LOOP;
+END $$;
