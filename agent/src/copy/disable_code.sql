@@ -1,21 +1,57 @@
 -- Starts the transaction in which a superuser restores a user's schema. Even without rows, PostgreSQL would run the user's
 -- code in two ways: it evaluates immutable functions with constant arguments, and checks domain constraints in literals.
 -- Both are therefore replaced as soon as they are created, until `enable_code`.
+--
+-- A function is replaced by one that returns NULL. That can reduce a partition key to a constant, which is an error.
+-- With `pgleap.opaque_stubs`, it is instead inlined as an expression that the planner cannot reduce. That is only the
+-- second choice, because such a function is stable, which old minor releases refuse in a generated column.
 BEGIN;
 SET standard_conforming_strings = on;
 SET statement_timeout = 0;
 CREATE DOMAIN pg_temp.pgleap_unchecked AS int CHECK (true);
-CREATE TEMPORARY TABLE pgleap_functions (id oid, language oid, source text);
+CREATE TEMPORARY TABLE pgleap_functions AS SELECT oid AS id, p AS original FROM pg_proc p LIMIT 0;
 CREATE TEMPORARY TABLE pgleap_constraints AS SELECT oid AS id, conbin AS expression FROM pg_constraint LIMIT 0;
+
+-- The planner never evaluates a function that returns a record.
+CREATE FUNCTION pg_temp.opaque() RETURNS record LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN NULL; END';
+
+CREATE FUNCTION pg_temp.set_code(id oid, code pg_proc) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE columns text := 'prolang, prosrc, provolatile, proisstrict, prosecdef, proconfig';
+BEGIN
+  IF current_setting('server_version_num')::int >= 140000 THEN columns := columns || ', prosqlbody'; END IF;
+  EXECUTE format('UPDATE pg_proc SET (%1$s) = (SELECT %1$s FROM (SELECT ($2).*) AS code) WHERE oid = $1', columns)
+  USING id, code;
+END $$;
+
+CREATE FUNCTION pg_temp.stub(code pg_proc) RETURNS pg_proc LANGUAGE plpgsql AS $$
+BEGIN
+  IF current_setting('pgleap.opaque_stubs', true) IS DISTINCT FROM 'on' OR code.proretset
+    OR (SELECT typtype = 'p' FROM pg_type WHERE oid = code.prorettype)
+    -- It could be the difference function of a range type, which has to be immutable.
+    OR code.prorettype = 'float8'::regtype AND code.pronargs = 2
+  THEN
+    code.prolang := (SELECT oid FROM pg_language WHERE lanname = 'plpgsql');
+    code.prosrc := 'BEGIN RETURN NULL; END';
+    RETURN code;
+  END IF;
+  code.prolang := (SELECT oid FROM pg_language WHERE lanname = 'sql');
+  code.prosrc := format('SELECT CASE WHEN pg_temp.opaque() IS NULL THEN NULL::%1$s ELSE NULL::%1$s END',
+    format_type(code.prorettype, -1));
+  RETURN jsonb_populate_record(code,
+    '{"provolatile": "s", "proisstrict": false, "prosecdef": false, "proconfig": null, "prosqlbody": null}');
+END $$;
 
 CREATE FUNCTION pg_temp.disable_code() RETURNS event_trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
   created oid[] := ARRAY(SELECT objid FROM pg_event_trigger_ddl_commands() WHERE NOT in_extension);
+  one record;
 BEGIN
-  WITH saved AS (INSERT INTO pgleap_functions SELECT p.oid, prolang, prosrc FROM pg_proc p JOIN pg_language l ON l.oid = prolang
-    WHERE p.oid = ANY (created) AND provolatile = 'i' AND lanname NOT IN ('c', 'internal') RETURNING id)
-  UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql'), prosrc = 'BEGIN RETURN NULL; END'
-  FROM saved WHERE oid = id;
+  FOR one IN INSERT INTO pgleap_functions SELECT p.oid, p FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+    WHERE p.oid = ANY (created) AND provolatile = 'i' AND lanname NOT IN ('c', 'internal') RETURNING *
+  LOOP
+    PERFORM pg_temp.set_code(one.id, pg_temp.stub(one.original));
+  END LOOP;
   WITH saved AS (INSERT INTO pgleap_constraints SELECT oid, conbin FROM pg_constraint
     WHERE contypid = ANY (created) AND contype = 'c' AND oid NOT IN (SELECT id FROM pgleap_constraints) RETURNING id)
   UPDATE pg_constraint SET conbin = (SELECT conbin FROM pg_constraint WHERE contypid = 'pgleap_unchecked'::regtype)
@@ -23,7 +59,7 @@ BEGIN
 END $$;
 
 CREATE PROCEDURE pg_temp.enable_code() LANGUAGE sql AS $$
-  UPDATE pg_proc SET prolang = language, prosrc = source FROM pgleap_functions WHERE oid = id;
+  SELECT pg_temp.set_code(id, original) FROM pgleap_functions;
   UPDATE pg_constraint SET conbin = expression FROM pgleap_constraints WHERE oid = id $$;
 
 CREATE EVENT TRIGGER pgleap_disable_code ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION', 'CREATE DOMAIN', 'ALTER DOMAIN')

@@ -45,6 +45,10 @@ CREATE TABLE with_code (id int PRIMARY KEY CHECK (unprivileged(id) > 0), other g
 CREATE INDEX ON with_code (unprivileged(id));
 INSERT INTO with_code VALUES (1, 1);
 
+-- With a function that returns NULL, this key would be a constant.
+CREATE FUNCTION home_zone() RETURNS text IMMUTABLE LANGUAGE sql AS $$ SELECT 'UTC'::text $$;
+CREATE TABLE by_local_time (at timestamptz) PARTITION BY RANGE ((at AT TIME ZONE home_zone()));
+
 CREATE TABLE rewritten (id int PRIMARY KEY, n int);
 CREATE TABLE truncated (LIKE rewritten INCLUDING ALL);
 CREATE TABLE dropped (LIKE rewritten INCLUDING ALL);
