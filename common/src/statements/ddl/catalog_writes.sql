@@ -1,4 +1,5 @@
 -- Direct writes to the system catalogs, where no command does the job. docs/catalogs.md has the reasons and the locks.
+-- Writes that are steps of a resynchronization, of splitting streams or of the sandbox are in those scripts.
 
 -- Skips what is not a table, or has been dropped meanwhile.
 CREATE FUNCTION {schema}.lock_tables(tables oid[], mode text) RETURNS void LANGUAGE plpgsql AS $$
@@ -142,3 +143,96 @@ END $$;
 CREATE FUNCTION {schema}.declare_valid(of_table oid, foreign_key name) RETURNS void LANGUAGE sql AS $$
   SELECT {schema}.set_validated(of_table, foreign_key, true)
 $$;
+
+-- Adds a trigger that dumps omit, without the lock of CREATE TRIGGER. `dependency` is the type of that on its function.
+CREATE FUNCTION {schema}.add_internal_trigger(relation oid, name text, function regproc, type int, mode "char",
+  dependency "char") RETURNS void LANGUAGE plpgsql AS $$
+DECLARE id oid;
+BEGIN
+  -- Version 11 assigns the OID itself.
+  IF {schema}.major() > 11 THEN id := pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index'); END IF;
+  INSERT INTO pg_trigger SELECT * FROM jsonb_populate_record(NULL::pg_trigger,
+    jsonb_build_object('oid', id, 'tgrelid', relation, 'tgname', name, 'tgfoid', function::oid, 'tgtype', type,
+      'tgenabled', mode)
+    || '{"tgparentid": 0, "tgisinternal": true, "tgconstrrelid": 0, "tgconstrindid": 0, "tgconstraint": 0,
+      "tgdeferrable": false, "tginitdeferred": false, "tgnargs": 0, "tgattr": "", "tgargs": ""}')
+  RETURNING oid INTO id;
+  INSERT INTO pg_depend VALUES ('pg_trigger'::regclass, id, 0, 'pg_class'::regclass, relation, 0, 'a'),
+    ('pg_trigger'::regclass, id, 0, 'pg_proc'::regclass, function, 0, dependency);
+END $$;
+
+-- Version 11 refuses ALTER TYPE ... ADD VALUE in a transaction, because an index could keep a value that is rolled
+-- back. The publisher has already made sure that the transaction does not use it that way. Returns the type.
+CREATE FUNCTION {schema}.add_labels(type regtype, labels name[]) RETURNS oid LANGUAGE plpgsql AS $$
+DECLARE
+  label name;
+  id oid;
+BEGIN
+  IF ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = type ORDER BY enumsortorder) <> ARRAY(
+      SELECT l FROM unnest(labels) WITH ORDINALITY AS u(l, at)
+      JOIN pg_enum ON enumtypid = type AND enumlabel = l ORDER BY at)
+      OR (SELECT typtype <> 'e' FROM pg_type WHERE oid = type) THEN
+    RAISE 'type % has other labels than on the publisher', type;
+  END IF;
+  -- Positions are unique at every moment.
+  UPDATE pg_enum SET enumsortorder = -1000000 - array_position(labels, enumlabel) WHERE enumtypid = type;
+  UPDATE pg_enum SET enumsortorder = array_position(labels, enumlabel) WHERE enumtypid = type;
+  FOR label IN SELECT unnest(labels) EXCEPT SELECT enumlabel FROM pg_enum WHERE enumtypid = type LOOP
+    LOOP
+      INSERT INTO pg_enum (enumtypid, enumsortorder, enumlabel)
+      VALUES (type, array_position(labels, label), label) RETURNING oid INTO id;
+      -- Values with even OIDs are compared by OID.
+      EXIT WHEN id::bigint % 2 = 1;
+      DELETE FROM pg_enum WHERE oid = id;
+    END LOOP;
+  END LOOP;
+  RETURN type;
+END $$;
+
+CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE publication oid := {schema}.publication();
+BEGIN
+  -- An entry that outlives its publication makes UPDATE fail in its table. Whoever drops the publication locks this row
+  -- first, so it either waits for the new entries or is noticed here.
+  BEGIN
+    PERFORM FROM pg_publication WHERE oid = publication FOR KEY SHARE SKIP LOCKED;
+    IF NOT FOUND THEN RETURN; END IF;
+  EXCEPTION WHEN serialization_failure THEN RETURN;
+  END;
+  {list_tables}
+END $$;
+
+-- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
+-- subscription is disabled, and has to know the tables when it is enabled.
+CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  subscription oid := {schema}.subscription();
+  streams oid[] := ARRAY(SELECT id FROM {schema}.streams() WHERE {schema}.is_split()) || subscription;
+BEGIN
+  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
+  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn)
+  SELECT subscription, t, 'r', '0/0' FROM unnest(wanted) AS t
+  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t)
+    AND t NOT IN (SELECT relation FROM {schema}.tasks() WHERE step IN ('stale', 'unloaded'));
+END $$;
+
+-- Gives the publication its list, and adds the tables that it lacks without sending their rows. That is right before
+-- the slots exist, and on the subscriber.
+--
+-- A slot that is being read loses changes if an open transaction has written to a table that this adds: the WAL
+-- sender has cached that the publication is no longer FOR ALL TABLES, and looks for the table in that transaction's
+-- older snapshot.
+CREATE FUNCTION {schema}.list_all_tables() RETURNS void LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  UPDATE pg_publication SET puballtables = false WHERE pubname IN ({subscriptions}) AND puballtables;
+  PERFORM {schema}.list({schema}.unlisted(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384)));
+END $$;
+
+-- Notes the modes of these triggers (triggers.sql). Those changed on one cluster only are meant to fire there.
+CREATE FUNCTION {schema}.note_triggers(triggers oid[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  DELETE FROM pg_seclabel WHERE objoid = ANY (triggers) AND classoid = 'pg_trigger'::regclass AND provider = 'pgleap';
+  INSERT INTO pg_seclabel SELECT oid, tableoid, 0, 'pgleap', tgenabled::text FROM pg_trigger
+  WHERE is_replicated AND oid = ANY (triggers) AND tgenabled IN ('A', 'R') AND tgname <> 'repack_trigger'
+    AND tgfoid <> '{schema}.announce_truncate'::regproc;
+END $$;

@@ -40,37 +40,12 @@ BEGIN
   RETURN ARRAY(SELECT unnest(missing) EXCEPT SELECT unnest({schema}.unpublishable(missing)));
 END $$;
 
-CREATE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE publication oid := {schema}.publication();
-BEGIN
-  -- An entry that outlives its publication makes UPDATE fail in its table. Whoever drops the publication locks this row
-  -- first, so it either waits for the new entries or is noticed here.
-  BEGIN
-    PERFORM FROM pg_publication WHERE oid = publication FOR KEY SHARE SKIP LOCKED;
-    IF NOT FOUND THEN RETURN; END IF;
-  EXCEPTION WHEN serialization_failure THEN RETURN;
-  END;
-  {list_tables}
-END $$;
-
 CREATE FUNCTION {schema}.unlist(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE entry oid := (SELECT oid FROM pg_publication_rel WHERE prrelid = of_table AND prpubid = {schema}.publication());
 BEGIN
   IF entry IS NULL THEN RETURN; END IF;
   PERFORM {schema}.lock_tables(ARRAY[of_table], 'ACCESS SHARE');
   PERFORM {schema}.drop_publication_entries(ARRAY[entry]), {schema}.invalidate(ARRAY[of_table]);
-END $$;
-
--- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
--- subscription is disabled, and has to know the tables when it is enabled.
-CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  subscription oid := {schema}.subscription();
-  streams oid[] := ARRAY(SELECT id FROM {schema}.streams() WHERE {schema}.is_split()) || subscription;
-BEGIN
-  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
-  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT subscription, t, 'r', '0/0' FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t) AND t NOT IN (SELECT relation FROM {schema}.tasks() WHERE step IN ('stale', 'unloaded'));
 END $$;
 
 -- Publishes and subscribes to tables that the caller has locked. Returns those that were not published before.
@@ -112,17 +87,6 @@ BEGIN
   PERFORM {schema}.set_task(t, 'RESYNC', 'comparing', '{"was_unpublished": true}') FROM unnest(tables) AS t;
   PERFORM {schema}.fail_task(id, 'that would discard the changes that were not replicated before the last switchover; copy any that are needed to the publisher')
   FROM {schema}.tasks() WHERE relation = ANY (tables);
-END $$;
-
--- Gives the publication its list, and adds the tables that it lacks without sending their rows. That is right before the
--- slots exist, and on the subscriber.
---
--- A slot that is being read loses changes if an open transaction has written to a table that this adds: the WAL sender
--- has cached that the publication is no longer FOR ALL TABLES, and looks for the table in that transaction's older snapshot.
-CREATE FUNCTION {schema}.list_all_tables() RETURNS void LANGUAGE plpgsql {settings} AS $$
-BEGIN
-  UPDATE pg_publication SET puballtables = false WHERE pubname IN ({subscriptions}) AND puballtables;
-  PERFORM {schema}.list({schema}.unlisted(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384)));
 END $$;
 
 -- Gives a table the replica identity that it needs in its present state, where the event trigger of identity.rs has not

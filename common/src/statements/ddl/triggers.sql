@@ -4,14 +4,6 @@
 --
 -- Its real mode is kept in pg_seclabel. That row is dropped with the trigger, and is neither dumped nor replicated.
 
--- Notes the modes of these triggers. Those that were changed on one cluster only are meant to fire there.
-CREATE FUNCTION {schema}.note_triggers(triggers oid[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-  DELETE FROM pg_seclabel WHERE objoid = ANY (triggers) AND classoid = 'pg_trigger'::regclass AND provider = 'pgleap';
-  INSERT INTO pg_seclabel SELECT oid, tableoid, 0, 'pgleap', tgenabled::text FROM pg_trigger
-  WHERE is_replicated AND oid = ANY (triggers) AND tgenabled IN ('A', 'R') AND tgname <> 'repack_trigger' AND tgfoid <> '{schema}.announce_truncate'::regproc;
-END $$;
-
 -- The same for the triggers that the present statement has changed, on these relations or their partitions.
 CREATE FUNCTION {schema}.note_changed_triggers(relations oid[], span bigint[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE roots oid[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger t WHERE tgrelid = ANY (relations) AND {schema}.is_written(xmin, cmin, span)
@@ -34,5 +26,5 @@ END $$;
 CREATE FUNCTION {schema}.forget_triggers() RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   PERFORM {schema}.mute_triggers(false);
-  DELETE FROM pg_seclabel WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass;
+  PERFORM {schema}.note_triggers(array_agg(objoid), false) FROM pg_seclabel WHERE provider = 'pgleap';
 END $$;
