@@ -222,7 +222,9 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.obji
     Query {
         what: "constraints of domains",
         aspects: &["definition"],
-        sql: "SELECT 'domain', n.nspname, t.typname::text, '', 'constraint', k.conname::text, pg_get_constraintdef(k.oid)
+        sql: "SELECT 'domain', n.nspname, t.typname::text, '', 'constraint', k.conname::text,
+  coalesce('CHECK (' || substring(pg_get_constraintdef(k.oid)
+    FROM '^CHECK .COALESCE.NULLIF[^,]*''pgleap: replica''[^,]*, false., ?(.*).. NOT VALID$') || ') NOT VALID', pg_get_constraintdef(k.oid))
 FROM pg_constraint k JOIN pg_type t ON t.oid = k.contypid JOIN n ON n.oid = t.typnamespace
 WHERE k.contype = 'c' AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.objid = t.oid) ORDER BY k.conname",
     },

@@ -62,9 +62,12 @@ pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Re
     Ok(row.with_context(|| "could not publish new tables and changed owners")?.get(0))
 }
 
-/// Whether the database has triggers that [`mute_triggers`] would change.
+/// Whether the database has triggers that [`mute_triggers`] would change, or domains. A constraint that it would
+/// change may still arrive for those.
 pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap')";
+    let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') \
+        OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' AND pg_has_role(proowner, 10::oid, 'USAGE')) \
+        AND EXISTS (SELECT FROM pg_type WHERE typtype = 'd' AND oid >= 16384)";
     Ok(session.fetch_one(sql, &[]).await.with_context(|| "could not list the muted triggers")?.get(0))
 }
 

@@ -170,10 +170,11 @@ SELECT format('%I.%I', n.nspname, c.relname), (pg_stat_file(pg_relation_filepath
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
 
-/// Constraints of domains that existing rows may violate. The subscriber checks every value that it receives.
+/// Constraints of domains that existing rows may violate. The subscriber checks every value that it receives,
+/// unless `domains.sql` has relaxed the constraint.
 const UNVALIDATED_DOMAINS: &str = "\
 SELECT format('constraint %I of domain %s', conname, contypid::regtype) FROM pg_catalog.pg_constraint
-WHERE contypid <> 0 AND NOT convalidated ORDER BY 1";
+WHERE contypid <> 0 AND NOT convalidated AND pg_catalog.pg_get_constraintdef(oid) !~ 'pgleap: replica' ORDER BY 1";
 
 /// Functions that run while a row is written, and whose text names a user's object without its schema.
 /// Subscriptions apply changes with an empty search_path, and maintenance commands run with one. Any word in

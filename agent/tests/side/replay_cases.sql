@@ -334,3 +334,15 @@ CREATE FUNCTION are_valid() RETURNS boolean LANGUAGE sql AS $$
   SELECT bool_and(convalidated) FROM pg_catalog.pg_constraint WHERE conname ^@ 'c_k_id_fkey' $$;
 ALTER TABLE c ADD CONSTRAINT probe CHECK (are_valid());
 ALTER TABLE c DROP CONSTRAINT probe;
+
+-- case: rows_that_violate_a_domain_constraint
+CREATE DOMAIN small AS int;
+CREATE TABLE m (id int PRIMARY KEY, v small);
+INSERT INTO m VALUES (1, 100);
+ALTER DOMAIN small ADD CONSTRAINT below CHECK (VALUE < 10 OR VALUE = 50) NOT VALID \; UPDATE m SET id = 2;
+COMMENT ON CONSTRAINT below ON DOMAIN small IS 'kept';
+ALTER DOMAIN small RENAME CONSTRAINT below TO bounded;
+ALTER DOMAIN small ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
+ALTER DOMAIN small VALIDATE CONSTRAINT positive;
+ALTER TABLE m ADD luck float8 DEFAULT random();
+UPDATE m SET id = 3;

@@ -30,7 +30,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 26] = [
+const FUNCTIONS: [&str; 27] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -43,6 +43,7 @@ const FUNCTIONS: [&str; 26] = [
     include_str!("ddl/owners.sql"),
     include_str!("ddl/obstacles.sql"),
     include_str!("ddl/triggers.sql"),
+    include_str!("ddl/domains.sql"),
     include_str!("ddl/extensions.sql"),
     include_str!("ddl/local.sql"),
     include_str!("ddl/capture.sql"),
@@ -227,7 +228,7 @@ pub fn maintain(schema: &str, is_publisher: bool) -> String {
 }
 
 /// Keeps the triggers that replicated DDL has set to `ALWAYS` or `REPLICA` from firing for replicated rows, or
-/// restores their modes.
+/// restores their modes. It also relaxes or restores the `NOT VALID` constraints of domains.
 pub fn mute_triggers(schema: &str, is_muted: bool) -> String {
     format!("SELECT {}.mute_triggers({is_muted})", ident(schema))
 }

@@ -29,7 +29,7 @@ async fn settles(scenario: &Scenario, query: &str) -> Result<()> {
 }
 
 /// `status` names what `check` would have found before `start`, before it harms a row. The column of type `json`
-/// is no hazard in a new table.
+/// is no hazard in a new table, nor is a constraint that the subscriber has relaxed.
 async fn hazards_are_named(scenario: &Scenario) -> Result<()> {
     let (publisher, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
     let hazards = "SET ROLE app; CREATE TABLE shop.hazardous (body json, seen boolean); \
@@ -37,7 +37,7 @@ async fn hazards_are_named(scenario: &Scenario) -> Result<()> {
         CREATE TRIGGER touch BEFORE INSERT ON shop.hazardous FOR EACH ROW EXECUTE FUNCTION shop.touch(); \
         ALTER TABLE shop.hazardous ENABLE ALWAYS TRIGGER touch; \
         CREATE DOMAIN shop.small AS int; ALTER DOMAIN shop.small ADD CHECK (VALUE < 9) NOT VALID";
-    for (statements, expected) in [(hazards, 3), ("DROP TABLE shop.hazardous; DROP DOMAIN shop.small", 0)] {
+    for (statements, expected) in [(hazards, 2), ("DROP TABLE shop.hazardous; DROP DOMAIN shop.small", 0)] {
         publisher.execute(database, statements).await?;
         let named = eventually("status to name the hazards", LIMIT, || async {
             let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;

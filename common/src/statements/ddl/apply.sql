@@ -141,7 +141,8 @@ BEGIN
     NEW.outcome := 'later';
   ELSE
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
-    PERFORM {schema}.mute_triggers(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
+    PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
+    PERFORM {schema}.relax_domains(false) WHERE NEW.tag = 'ALTER DOMAIN';
     BEGIN
       IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
         RAISE undefined_object USING MESSAGE = 'it drops that object';
@@ -172,7 +173,8 @@ BEGIN
         NEW.outcome := 'failed: ' || SQLERRM;
       END IF;
     END;
-    PERFORM {schema}.mute_triggers(true);
+    PERFORM {schema}.set_muted(true);
+    PERFORM {schema}.relax_domains(true) WHERE NEW.tag = 'ALTER DOMAIN';
   END IF;
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
   PERFORM {schema}.after_replay(NEW.facts);

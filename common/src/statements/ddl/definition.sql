@@ -245,7 +245,7 @@ DECLARE
     WHERE before_copy AND NOT d -> 'parts' @> jsonb_build_array(jsonb_build_object('key', replace(m.key, '"', ''))));
   one record;
 BEGIN
-  PERFORM {schema}.mute_triggers(false);
+  PERFORM {schema}.set_muted(false);
   IF before_copy THEN PERFORM {schema}.drop_misshapen(definitions); END IF;
   FOR definition IN SELECT * FROM jsonb_array_elements(definitions) LOOP
     id := {schema}.relation(definition -> 'name');
@@ -284,7 +284,7 @@ BEGIN
   PERFORM {schema}.run_part(m) FROM unnest(own) AS m;
   PERFORM {schema}.renew_identity(t) FROM unnest({schema}.logged(ids)) AS t;
   PERFORM {schema}.note_triggers(ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (ids)), true);
-  PERFORM {schema}.mute_triggers(true);
+  PERFORM {schema}.set_muted(true);
   DELETE FROM {schema}.local_changes WHERE key IN (SELECT p.key FROM unnest(ids) AS t, {schema}.describe('pg_class'::regclass, t) AS p);
 END $$;
 ALTER FUNCTION {schema}.establish SET pgleap.local = 'internal' SET client_min_messages = error;

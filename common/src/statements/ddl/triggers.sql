@@ -14,12 +14,18 @@ BEGIN
     WHERE {schema}.is_written(t.xmin, t.cmin, span)), is_replicated);
 END $$;
 
-CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
+CREATE FUNCTION {schema}.set_muted(is_muted boolean) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF NOT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') THEN RETURN; END IF;
   PERFORM {schema}.set_trigger_mode(array_agg(objoid), wanted)
   FROM pg_seclabel, CAST(CASE WHEN NOT is_muted THEN label WHEN label = 'A' THEN 'O' ELSE 'D' END AS "char") AS wanted
   WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass GROUP BY wanted;
+END $$;
+
+-- Called when a cluster becomes the subscriber or the publisher.
+CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
+BEGIN
+  PERFORM {schema}.set_muted(is_muted), {schema}.relax_domains(is_muted);
 END $$;
 
 -- Before the schema is dropped.
