@@ -25,6 +25,7 @@ mod bad_input;
 mod borrow;
 mod by_hand;
 mod cancel;
+mod catalog_writes;
 mod changed_poolers;
 mod check_server;
 mod clients;
