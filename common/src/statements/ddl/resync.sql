@@ -110,7 +110,10 @@ DECLARE
   outline jsonb;
   of_table oid;
 BEGIN
-  FOR outline IN SELECT * FROM jsonb_array_elements(outlines) LOOP
+  -- Parents come first. A missing partition would otherwise be attached to a parent that has yet to be repaired.
+  FOR outline IN SELECT o FROM jsonb_array_elements(outlines) WITH ORDINALITY AS e(o, at)
+    ORDER BY jsonb_array_length(nullif(o -> 'ancestors', 'null')) NULLS FIRST, at
+  LOOP
     IF {schema}.relation(outline -> 'name') IS NULL THEN
       EXECUTE format('CREATE SCHEMA IF NOT EXISTS %1$I; CREATE TABLE %1$I.%2$I ()', outline #>> '{name,0}', outline #>> '{name,1}');
     END IF;
