@@ -39,6 +39,7 @@ CREATE FUNCTION {schema}.run_without_validation(entry {schema}.ddl, statement te
 LANGUAGE plpgsql AS $$
 DECLARE
   referenced oid[] := ARRAY(SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'referenced') AS t);
+  keys bigint := (SELECT count(*) FROM pg_constraint WHERE drops_keys AND confrelid = ANY (referenced));
   key record;
   restore jsonb[] := '{}';
 BEGIN
@@ -57,6 +58,10 @@ BEGIN
   END LOOP;
   PERFORM {schema}.run_as(entry.role, statement, entry.settings);
   PERFORM {schema}.run_parts(restore);
+  -- Old minor releases adopt a key incompletely if the referenced table is partitioned too.
+  IF keys < (SELECT count(*) FROM pg_constraint WHERE drops_keys AND confrelid = ANY (referenced)) THEN
+    RAISE 'could not recreate a foreign key between two partitioned tables';
+  END IF;
 EXCEPTION WHEN wrong_object_type THEN
   -- Before version 18, the key of a partitioned table cannot be recreated as NOT VALID.
   IF drops_keys OR {schema}.major() >= 18 THEN RAISE; END IF;
