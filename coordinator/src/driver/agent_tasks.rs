@@ -9,6 +9,7 @@ use pgleap_core::state::{Command, Operation, Readiness, Status};
 use pgleap_proto::agent::{AgentEvent, TaskState, TasksRequest};
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::traffic::Side;
 use tokio::time::{sleep, timeout};
 
 use super::task::TaskContext;
@@ -82,14 +83,18 @@ async fn poll(
 /// The host's primaries, if replication has begun and the operation has not been ready yet.
 fn early(operation: &Operation, host: &str) -> Vec<KeepTraffic> {
     let steps = &operation.plan.steps;
-    let is_due = operation.readiness() == Readiness::NotYet
-        && steps.iter().any(|step| {
-            matches!(step.action.kind, Some(Kind::EnableSubscriptions(_)))
-                && operation.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some())
-        });
-    let own = steps.iter().filter(|step| is_due && step.host == host);
+    let has_begun = |is_wanted: fn(&Kind) -> bool| {
+        let mut wanted = steps.iter().filter(|step| step.action.kind.as_ref().is_some_and(is_wanted));
+        wanted.any(|step| operation.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some()))
+    };
+    // A logical copy looks after its subscriber itself.
+    let is_due = |side| {
+        has_begun(|kind| matches!(kind, Kind::EnableSubscriptions(_)))
+            || side == Side::Old && has_begun(|kind| matches!(kind, Kind::CopyRows(_)))
+    };
+    let own = steps.iter().filter(|step| operation.readiness() == Readiness::NotYet && step.host == host);
     own.filter_map(|step| match &step.action.kind {
-        Some(Kind::KeepTraffic(keep)) if keep.leader => Some(keep.clone()),
+        Some(Kind::KeepTraffic(keep)) if keep.leader && is_due(keep.side()) => Some(keep.clone()),
         _ => None,
     })
     .collect()

@@ -115,6 +115,8 @@ impl Journey<'_> {
         let writes = async {
             loop {
                 tokio::time::sleep(PROBE_INTERVAL).await;
+                // A connection to a missing address would only hang.
+                fleet.hosts.machine(&leader).ssh("ip address | grep secondary")?;
                 write().await.context("the virtual address during the finish")?;
             }
         };
