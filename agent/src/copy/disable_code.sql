@@ -1,6 +1,6 @@
--- Starts the transaction in which a superuser restores a user's schema. Even without rows, PostgreSQL would run the user's
--- code in two ways: it evaluates immutable functions with constant arguments, and checks domain constraints in literals.
--- Both are therefore replaced as soon as they are created, until `enable_code`.
+-- Starts the transaction in which a superuser restores a user's schema. Even without rows, PostgreSQL would run the
+-- user's code in two ways: it evaluates immutable functions with constant arguments, and checks domain constraints in
+-- literals. Both are therefore replaced as soon as they are created, until `enable_code`.
 --
 -- A function is replaced by one that returns NULL. That can reduce a partition key to a constant, which is an error.
 -- With `pgleap.opaque_stubs`, it is instead inlined as an expression that the planner cannot reduce. That is only the
@@ -42,7 +42,8 @@ BEGIN
     '{"provolatile": "s", "proisstrict": false, "prosecdef": false, "proconfig": null, "prosqlbody": null}');
 END $$;
 
-CREATE FUNCTION pg_temp.disable_code() RETURNS event_trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE FUNCTION pg_temp.disable_code()
+RETURNS event_trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
   created oid[] := ARRAY(SELECT objid FROM pg_event_trigger_ddl_commands() WHERE NOT in_extension);
   one record;
@@ -62,7 +63,8 @@ CREATE PROCEDURE pg_temp.enable_code() LANGUAGE sql AS $$
   SELECT pg_temp.set_code(id, original) FROM pgleap_functions;
   UPDATE pg_constraint SET conbin = expression FROM pgleap_constraints WHERE oid = id $$;
 
-CREATE EVENT TRIGGER pgleap_disable_code ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION', 'CREATE DOMAIN', 'ALTER DOMAIN')
+CREATE EVENT TRIGGER pgleap_disable_code ON ddl_command_end
+  WHEN TAG IN ('CREATE FUNCTION', 'CREATE DOMAIN', 'ALTER DOMAIN')
   EXECUTE FUNCTION pg_temp.disable_code();
 ALTER EVENT TRIGGER pgleap_disable_code ENABLE ALWAYS;
 SELECT set_config(name, 'on', true) FROM pg_settings WHERE name = 'event_triggers';

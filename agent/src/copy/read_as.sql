@@ -1,19 +1,29 @@
 -- The planner evaluates constant function calls in a table's indexes and statistics, so a query must not be planned as
--- superuser. validate/reader.rs explains the checks. A standby cannot create temporary functions, so these are permanent.
+-- superuser. validate/reader.rs explains the checks. A standby cannot create temporary functions, so these
+-- are permanent.
 DO $do$
 DECLARE
   name text;
   owner oid;
   grantee regrole;
 BEGIN
-  FOR name IN SELECT oid::regprocedure FROM pg_proc WHERE pronamespace = to_regnamespace(current_setting('pgleap.schema')) AND proname ~ '^read_as_' LOOP
+  FOR name IN
+    SELECT oid::regprocedure FROM pg_proc
+    WHERE pronamespace = to_regnamespace(current_setting('pgleap.schema')) AND proname ~ '^read_as_'
+  LOOP
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
-  FOR owner IN SELECT DISTINCT relowner FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'm') AND current_setting('pgleap.wanted')::boolean LOOP
+  FOR owner IN
+    SELECT DISTINCT relowner FROM pg_class
+    WHERE oid >= 16384 AND relkind IN ('r', 'm') AND current_setting('pgleap.wanted')::boolean
+  LOOP
     name := format('%s.read_as_%s', current_setting('pgleap.schema'), owner);
-    EXECUTE format($create$CREATE FUNCTION %s(shape anyelement, query text, low tid, high tid) RETURNS SETOF anyelement LANGUAGE plpgsql SECURITY DEFINER AS $$
+    EXECUTE format($create$CREATE FUNCTION %s(shape anyelement, query text, low tid, high tid)
+      RETURNS SETOF anyelement LANGUAGE plpgsql SECURITY DEFINER AS $$
       BEGIN
-        IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on' OR pg_catalog.pg_get_userbyid('%s') OPERATOR(pg_catalog.<>) CURRENT_USER THEN
+        IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on'
+          OR pg_catalog.pg_get_userbyid('%s') OPERATOR(pg_catalog.<>) CURRENT_USER
+        THEN
           RAISE insufficient_privilege USING MESSAGE = 'this function was altered, or called by another role';
         END IF;
         RETURN QUERY EXECUTE query USING low, high;

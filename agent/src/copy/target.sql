@@ -1,7 +1,7 @@
 -- The functions of the initial copy of one database. A migration runs this script again.
 
--- A replicated TRUNCATE skips the unloaded tables, and would then fail for their foreign keys. It looks for those only if
--- the table has triggers, which do not fire in an apply worker anyway.
+-- A replicated TRUNCATE skips the unloaded tables, and would then fail for their foreign keys. It looks for those only
+-- if the table has triggers, which do not fire in an apply worker anyway.
 CREATE FUNCTION {copy}.hide_foreign_keys() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM {schema}.show_triggers(array_agg(oid), false) FROM pg_class
@@ -12,9 +12,16 @@ END $$;
 CREATE FUNCTION {copy}.start(sizes jsonb) RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
 BEGIN
   INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
-  SELECT 'RESYNC', jsonb_build_object('table', c.oid::regclass), jsonb_build_object('relation', c.oid, 'step', 'unloaded', 'bytes', size -> 2), 'pending'
-  FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN jsonb_array_elements(sizes) AS size ON (size ->> 0, size ->> 1) = (nspname::text, relname::text)
-  WHERE CASE WHEN {schema}.is_replicated(nspname) AND {schema}.logged(ARRAY[c.oid]) <> '{}' THEN size IS NOT NULL OR pg_relation_size(c.oid) > 0 ELSE relkind = 'm' END;
+  SELECT 'RESYNC', jsonb_build_object('table', c.oid::regclass),
+    jsonb_build_object('relation', c.oid, 'step', 'unloaded', 'bytes', size -> 2), 'pending'
+  FROM pg_class c
+    JOIN pg_namespace n ON n.oid = relnamespace
+    LEFT JOIN jsonb_array_elements(sizes) AS size ON (size ->> 0, size ->> 1) = (nspname::text, relname::text)
+  WHERE CASE
+    WHEN {schema}.is_replicated(nspname) AND {schema}.logged(ARRAY[c.oid]) <> '{}'
+      THEN size IS NOT NULL OR pg_relation_size(c.oid) > 0
+    ELSE relkind = 'm'
+  END;
   DELETE FROM pg_subscription_rel WHERE srrelid IN (SELECT relation FROM {schema}.tasks());
   PERFORM {copy}.hide_foreign_keys();
 END $$;
@@ -27,16 +34,22 @@ $$;
 -- PostgreSQL refuses to drop a table that is not ready.
 CREATE FUNCTION {copy}.before_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM {copy}.unload(srrelid) FROM pg_subscription_rel WHERE CASE srsubstate WHEN 's' THEN facts -> 'dropped' ? {schema}.key('pg_class'::regclass, srrelid) END;
+  PERFORM {copy}.unload(srrelid) FROM pg_subscription_rel
+  WHERE CASE srsubstate WHEN 's' THEN facts -> 'dropped' ? {schema}.key('pg_class'::regclass, srrelid) END;
 END $$;
 
 -- A statement from before a table's snapshot has now changed its rows a second time. That of a type locks no table.
 CREATE FUNCTION {copy}.after_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM {copy}.unload(srrelid) FROM pg_subscription_rel WHERE srsubstate = 's' AND ((facts ->> 'lsn')::pg_lsn > srsublsn) IS NOT TRUE
+  PERFORM {copy}.unload(srrelid) FROM pg_subscription_rel
+  WHERE srsubstate = 's' AND ((facts ->> 'lsn')::pg_lsn > srsublsn) IS NOT TRUE
     AND (srrelid IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')
-      OR EXISTS (SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = srrelid AND atttypid >= 16384
-        AND facts -> 'objects' ? {schema}.key('pg_type'::regclass, coalesce(nullif(typelem, 0), nullif(typbasetype, 0), atttypid))));
+      OR EXISTS (
+        SELECT FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+        WHERE attrelid = srrelid AND atttypid >= 16384
+          AND facts -> 'objects'
+            ? {schema}.key('pg_type'::regclass, coalesce(nullif(typelem, 0), nullif(typbasetype, 0), atttypid))
+      ));
   PERFORM {copy}.hide_foreign_keys();
 END $$;
 
@@ -44,27 +57,43 @@ END $$;
 CREATE FUNCTION {copy}.copy_again(tables oid[], definitions jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM {schema}.establish(definitions, false), {schema}.add_equality(tables);
-  DELETE FROM {schema}.ddl d USING {schema}.tasks() AS t WHERE d.id = t.id AND t.relation = ANY (tables) AND t.relation <> ALL ({schema}.logged(tables));
-  PERFORM {copy}.unload(t) FROM unnest({schema}.logged(tables) || ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm' AND NOT relispopulated)) AS t;
+  DELETE FROM {schema}.ddl d USING {schema}.tasks() AS t
+  WHERE d.id = t.id AND t.relation = ANY (tables) AND t.relation <> ALL ({schema}.logged(tables));
+  PERFORM {copy}.unload(t)
+  FROM unnest(
+    {schema}.logged(tables) || ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm' AND NOT relispopulated)) AS t;
   PERFORM {copy}.hide_foreign_keys();
 END $$;
 
 -- COPY runs as superuser, so it must not reach any code of users. This function and the next one hide all of it.
 CREATE FUNCTION {copy}.set_domain_checks(are_enabled boolean) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  WITH saved AS (DELETE FROM {copy}.domain_checks RETURNING *) UPDATE pg_constraint SET conbin = expression FROM saved WHERE oid = id;
-  WITH saved AS (INSERT INTO {copy}.domain_checks SELECT oid, conbin FROM pg_constraint WHERE NOT are_enabled AND contypid >= 16384 AND contype = 'c' RETURNING id)
-  UPDATE pg_constraint SET conbin = (SELECT conbin FROM pg_constraint WHERE contypid = '{copy}.unchecked'::regtype) FROM saved WHERE oid = id;
+  WITH saved AS (DELETE FROM {copy}.domain_checks RETURNING *)
+  UPDATE pg_constraint
+  SET conbin = expression
+  FROM saved WHERE oid = id;
+  WITH saved AS (
+    INSERT INTO {copy}.domain_checks
+    SELECT oid, conbin
+    FROM pg_constraint WHERE NOT are_enabled AND contypid >= 16384 AND contype = 'c'
+    RETURNING id
+  )
+  UPDATE pg_constraint
+  SET conbin = (SELECT conbin FROM pg_constraint WHERE contypid = '{copy}.unchecked'::regtype)
+  FROM saved WHERE oid = id;
 END $$;
 
 -- Makes a relation a plain table without indexes, triggers, CHECK constraints, partition bounds and generated columns.
 CREATE FUNCTION {copy}.open_table(of_table oid, task text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   INSERT INTO {copy}.tables VALUES (of_table, task::uuid) ON CONFLICT DO NOTHING;
-  UPDATE {copy}.tables SET lsn = NULL, saved = jsonb_build_object('checks', {schema}.empty_without_checks(of_table, true),
-    'is_partition', (SELECT relispartition FROM pg_class WHERE oid = of_table),
-    'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = of_table AND attgenerated = 's'),
-    'virtual', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = of_table AND attgenerated = 'v' AND attnotnull))
+  UPDATE {copy}.tables
+  SET lsn = NULL,
+    saved = jsonb_build_object(
+      'checks', {schema}.empty_without_checks(of_table, true),
+      'is_partition', (SELECT relispartition FROM pg_class WHERE oid = of_table),
+      'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = of_table AND attgenerated = 's'),
+      'virtual', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = of_table AND attgenerated = 'v' AND attnotnull))
   WHERE relation = of_table AND saved IS NULL;
   IF NOT FOUND THEN RETURN; END IF;
   UPDATE pg_index SET indislive = false, indisready = false, indisvalid = false WHERE indrelid = of_table;
@@ -76,8 +105,11 @@ END $$;
 -- A missing column would get its default, which only a superuser's table may have evaluated.
 CREATE FUNCTION {copy}.check_columns(of_table oid, columns text[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF EXISTS (SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attrelid = of_table AND attnum > 0 AND NOT attisdropped
-      AND attgenerated <> 'v' AND attname::text <> ALL (columns) AND relowner <> 10) THEN
+  IF EXISTS (
+    SELECT FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+    WHERE attrelid = of_table AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v'
+      AND attname::text <> ALL (columns) AND relowner <> 10
+  ) THEN
     RAISE 'it has other columns on the old cluster';
   END IF;
 END $$;
@@ -106,7 +138,8 @@ CREATE FUNCTION {copy}.postpone(of_table oid) RETURNS void LANGUAGE plpgsql AS $
 DECLARE
   index regclass;
 BEGIN
-  PERFORM {copy}.open_table(of_table, task::text), {copy}.empty(of_table), {copy}.close_table(of_table, NULL, true) FROM {copy}.tables WHERE relation = of_table;
+  PERFORM {copy}.open_table(of_table, task::text), {copy}.empty(of_table), {copy}.close_table(of_table, NULL, true)
+  FROM {copy}.tables WHERE relation = of_table;
   FOREACH index IN ARRAY ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = of_table AND NOT indislive) LOOP
     EXECUTE format('REINDEX INDEX %s', index);
   END LOOP;
@@ -119,7 +152,10 @@ DECLARE
   owner name := (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = of_table);
 BEGIN
   PERFORM {schema}.open_sandbox(owner);
-  EXECUTE format('CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, tableoid FROM ONLY %s; GRANT SELECT, DELETE ON pg_temp.pgleap_rows TO %I', of_table::regclass, owner);
+  EXECUTE format(
+    'CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, tableoid FROM ONLY %s; '
+    'GRANT SELECT, DELETE ON pg_temp.pgleap_rows TO %I',
+    of_table::regclass, owner);
   PERFORM {schema}.run_as(owner, statement, '{}'), {schema}.close_sandbox();
 END $$;
 
@@ -128,7 +164,8 @@ CREATE FUNCTION {copy}.drop_outdated(of_table oid, at text) RETURNS void LANGUAG
 DECLARE
   writers xid[];
 BEGIN
-  WITH gone AS (DELETE FROM {copy}.pieces WHERE relation = of_table AND lsn <> at::pg_lsn RETURNING writer) SELECT ARRAY(TABLE gone) INTO writers;
+  WITH gone AS (DELETE FROM {copy}.pieces WHERE relation = of_table AND lsn <> at::pg_lsn RETURNING writer)
+  SELECT ARRAY(TABLE gone) INTO writers;
   IF cardinality(writers) >= (SELECT count(*) FROM {copy}.pieces WHERE relation = of_table) THEN
     PERFORM {copy}.empty(of_table);
   ELSIF cardinality(writers) > 0 THEN
@@ -144,24 +181,39 @@ CREATE FUNCTION {copy}.check_constraints(of_table oid) RETURNS void LANGUAGE plp
 DECLARE
   one record;
 BEGIN
-  FOR one IN SELECT format('constraint %I', conname) AS name, format('(SELECT pg_get_expr(conbin, conrelid) FROM pg_constraint WHERE oid = %s)', oid) AS source
-    FROM pg_constraint WHERE conrelid = of_table AND contype = 'c' AND convalidated AND conbin::text ~ ':inputcollid [1-9]'
-    -- A function that is not immutable may read a table that is still empty.
-    AND NOT EXISTS (SELECT FROM {schema}.user_code(tableoid, ARRAY[oid]) JOIN pg_proc p ON p.oid = id WHERE provolatile <> 'i')
-    UNION SELECT 'the partition bounds', format('pg_get_partition_constraintdef(%s)', of_table) FROM pg_partitioned_table
-    WHERE partrelid = ANY ({schema}.ancestors(of_table)) AND (partstrat = 'h' OR 0 <> ANY (partcollation::oid[]) OR partexprs IS NOT NULL)
+  FOR one IN
+    SELECT format('constraint %I', conname) AS name,
+      format('(SELECT pg_get_expr(conbin, conrelid) FROM pg_constraint WHERE oid = %s)', oid) AS source
+    FROM pg_constraint
+    WHERE conrelid = of_table AND contype = 'c' AND convalidated AND conbin::text ~ ':inputcollid [1-9]'
+      -- A function that is not immutable may read a table that is still empty.
+      AND NOT EXISTS (
+        SELECT FROM {schema}.user_code(tableoid, ARRAY[oid]) JOIN pg_proc p ON p.oid = id WHERE provolatile <> 'i'
+      )
+    UNION
+    SELECT 'the partition bounds', format('pg_get_partition_constraintdef(%s)', of_table)
+    FROM pg_partitioned_table
+    WHERE partrelid = ANY ({schema}.ancestors(of_table))
+      AND (partstrat = 'h' OR 0 <> ANY (partcollation::oid[]) OR partexprs IS NOT NULL)
   LOOP
     PERFORM {copy}.as_owner(of_table, format('DO %L', format($body$DECLARE found boolean; BEGIN
       EXECUTE format('SELECT true FROM pg_temp.pgleap_rows WHERE NOT (%%s) LIMIT 1', coalesce(%s, 'true')) INTO found;
-      IF found THEN RAISE check_violation USING MESSAGE = %L; END IF; END$body$, one.source, format('a row violates %s on the new cluster', one.name))));
+      IF found THEN RAISE check_violation USING MESSAGE = %L; END IF; END$body$,
+      one.source, format('a row violates %s on the new cluster', one.name))));
   END LOOP;
 END $$;
 
 -- The apply worker skips the changes of a table in state `s` up to its position, and then makes it ready.
 CREATE FUNCTION {copy}.end_wave() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF EXISTS (SELECT FROM {copy}.tables LEFT JOIN pg_index ON indrelid = relation WHERE lsn IS NULL OR NOT indisvalid) THEN RAISE 'the wave is incomplete'; END IF;
-  INSERT INTO pg_subscription_rel SELECT {schema}.subscription(), relation, 's', lsn FROM {copy}.tables JOIN pg_class ON oid = relation WHERE relkind = 'r';
+  IF EXISTS (SELECT FROM {copy}.tables LEFT JOIN pg_index ON indrelid = relation WHERE lsn IS NULL OR NOT indisvalid)
+  THEN
+    RAISE 'the wave is incomplete';
+  END IF;
+  INSERT INTO pg_subscription_rel
+  SELECT {schema}.subscription(), relation, 's', lsn
+  FROM {copy}.tables JOIN pg_class ON oid = relation
+  WHERE relkind = 'r';
   UPDATE {schema}.ddl SET facts = facts || '{"step": "loaded"}' FROM {copy}.tables WHERE id = task;
   DELETE FROM {copy}.tables;
 END $$;
@@ -170,7 +222,11 @@ END $$;
 CREATE FUNCTION {copy}.is_complete() RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
   DELETE FROM {schema}.ddl d USING {schema}.tasks() AS t LEFT JOIN pg_class c ON c.oid = t.relation
-  WHERE d.id = t.id AND CASE t.step WHEN 'loaded' THEN NOT {schema}.is_copying(t.relation) WHEN 'unloaded' THEN c.relpersistence IS DISTINCT FROM 'p' END;
+  WHERE d.id = t.id
+    AND CASE t.step
+      WHEN 'loaded' THEN NOT {schema}.is_copying(t.relation)
+      WHEN 'unloaded' THEN c.relpersistence IS DISTINCT FROM 'p'
+    END;
   RETURN NOT EXISTS (SELECT FROM {schema}.tasks() WHERE tag = 'RESYNC');
 END $$;
 

@@ -14,6 +14,10 @@ ALTER TABLE {copy}.state REPLICA IDENTITY FULL;
 ALTER TABLE {copy}.domain_checks REPLICA IDENTITY FULL;
 
 CREATE VIEW {copy}.waiting AS
-SELECT t.id AS task, t.relation, nspname::text AS of_schema, relname::text AS name, coalesce((t.facts ->> 'bytes')::bigint, 0) AS bytes, w.relation IS NOT NULL AS is_started
-FROM {schema}.tasks() AS t JOIN pg_class c ON c.oid = t.relation JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN {copy}.tables w USING (relation)
-WHERE t.step = 'unloaded' AND w.lsn IS NULL AND relpersistence = 'p';
+  SELECT t.id AS task, t.relation, nspname::text AS of_schema, relname::text AS name,
+    coalesce((t.facts ->> 'bytes')::bigint, 0) AS bytes, w.relation IS NOT NULL AS is_started
+  FROM {schema}.tasks() AS t
+    JOIN pg_class c ON c.oid = t.relation
+    JOIN pg_namespace n ON n.oid = relnamespace
+    LEFT JOIN {copy}.tables w USING (relation)
+  WHERE t.step = 'unloaded' AND w.lsn IS NULL AND relpersistence = 'p';

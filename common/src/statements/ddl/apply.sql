@@ -1,4 +1,5 @@
--- Replays the publisher's statements in the transaction in which they arrive, and keeps a replay only if it did the same.
+-- Replays the publisher's statements in the transaction in which they arrive, and keeps a replay only if it did
+-- the same.
 
 -- Runs one statement, and raises an error unless its result is the publisher's.
 CREATE FUNCTION {schema}.replay(entry {schema}.ddl, statement text) RETURNS void LANGUAGE plpgsql AS $$
@@ -8,10 +9,13 @@ DECLARE
   one record;
   mismatch text;
 BEGIN
-  -- The rows follow. Emptying the tables first keeps expressions from being evaluated, and their side effects from happening again.
+  -- The rows follow. Emptying the tables first keeps expressions from being evaluated, and their side effects from
+  -- happening again.
   IF entry.facts ? 'empty' THEN
-    FOREACH relation IN ARRAY ARRAY(SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'empty') AS t) LOOP
-      PERFORM {schema}.restore_checks(relation, {schema}.empty_without_checks(relation, false)) WHERE relation IS NOT NULL;
+    FOREACH relation IN ARRAY ARRAY(SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'empty') AS t)
+    LOOP
+      PERFORM {schema}.restore_checks(relation, {schema}.empty_without_checks(relation, false))
+      WHERE relation IS NOT NULL;
     END LOOP;
   END IF;
   PERFORM {schema}.unlist({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'unlogged') AS t;
@@ -20,8 +24,12 @@ BEGIN
   IF statement = '' THEN
     NULL;
   ELSIF entry.facts ? 'labels' AND {schema}.major() < 12 THEN
-    PERFORM {schema}.remember('replay', jsonb_build_object('dropped', '{}'::jsonb, 'objects', jsonb_build_array(jsonb_build_array('pg_type'::regclass::oid,
-      {schema}.add_labels((entry.facts ->> 'object')::regtype, ARRAY(SELECT jsonb_array_elements_text(entry.facts -> 'labels')::name))))));
+    PERFORM {schema}.remember('replay',
+      jsonb_build_object(
+        'dropped', '{}'::jsonb,
+        'objects', jsonb_build_array(jsonb_build_array('pg_type'::regclass::oid,
+          {schema}.add_labels((entry.facts ->> 'object')::regtype,
+            ARRAY(SELECT jsonb_array_elements_text(entry.facts -> 'labels')::name))))));
   ELSIF entry.tag LIKE '% EXTENSION' AND entry.facts ? 'superuser' THEN
     PERFORM {schema}.run_unrestricted(entry.role, statement, entry.settings);
   ELSIF entry.facts ? 'empty' THEN
@@ -31,31 +39,50 @@ BEGIN
   END IF;
   IF entry.facts ? 'unverified' THEN RETURN; END IF;
   -- A stale table differs anyway, and will get the publisher's definition.
-  IF (SELECT bool_and({schema}.is_stale({schema}.relation(o -> 'name'))) FROM jsonb_array_elements(entry.facts -> 'outlines') AS o) THEN
+  IF (
+    SELECT bool_and({schema}.is_stale({schema}.relation(o -> 'name')))
+    FROM jsonb_array_elements(entry.facts -> 'outlines') AS o
+  ) THEN
     entry.facts := entry.facts - 'states';
   END IF;
   replay := {schema}.recall('replay');
   IF NOT EXISTS (SELECT FROM {schema}.differences(entry.facts, replay)) THEN RETURN; END IF;
-  -- Some properties differ for known reasons: a default was replaced, REASSIGN OWNED has not arrived, the major versions
-  -- treat NOT NULL and the names of partitions' foreign keys differently, or a new table was created from its columns alone.
-  FOR one IN SELECT d.*, entry.facts -> 'repairs' ->> d.key AS repair FROM {schema}.differences(entry.facts, replay) AS d
-      ORDER BY d.expected ~ '^FOREIGNKEY' LOOP
+  -- Some properties differ for known reasons: a default was replaced, REASSIGN OWNED has not arrived, the major
+  -- versions treat NOT NULL and the names of partitions' foreign keys differently, or a new table was created from its
+  -- columns alone.
+  FOR one IN
+    SELECT d.*, entry.facts -> 'repairs' ->> d.key AS repair
+    FROM {schema}.differences(entry.facts, replay) AS d
+    ORDER BY d.expected ~ '^FOREIGNKEY'
+  LOOP
     IF one.key ~ ': owner$' THEN
-      PERFORM {schema}.set_owner(class, id, one.expected::name) FROM (SELECT (o ->> 0)::oid, (o ->> 1)::oid FROM jsonb_array_elements(replay -> 'objects') AS o)
-        AS object(class, id) WHERE {schema}.key(class, id) || ': owner' = one.key;
+      PERFORM {schema}.set_owner(class, id, one.expected::name)
+      FROM (
+        SELECT (o ->> 0)::oid, (o ->> 1)::oid FROM jsonb_array_elements(replay -> 'objects') AS o
+      ) AS object(class, id)
+      WHERE {schema}.key(class, id) || ': owner' = one.key;
     ELSIF one.repair IS NOT NULL AND (one.key ~ ': (default definition|not null|name)$') = (one.actual IS NOT NULL)
         AND (one.actual IS NOT NULL OR entry.tag = 'CREATE TABLE') THEN
       PERFORM {schema}.run_as(entry.role, one.repair, '{"search_path": "pg_catalog"}');
     END IF;
   END LOOP;
-  PERFORM {schema}.renew_identity({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'tables') AS t WHERE entry.tag = 'CREATE TABLE';
-  mismatch := (SELECT string_agg(format('%s is "%s" instead of "%s"', key, left(coalesce(actual, 'missing'), 200), left(expected, 200)), '; ')
-    FROM (SELECT * FROM {schema}.differences(entry.facts, replay) ORDER BY key LIMIT 3) AS first);
-  IF mismatch IS NOT NULL THEN RAISE SQLSTATE 'PGLEC' USING MESSAGE = 'its result differs from that on the publisher: ' || mismatch; END IF;
+  PERFORM {schema}.renew_identity({schema}.relation(t))
+  FROM jsonb_array_elements(entry.facts -> 'tables') AS t
+  WHERE entry.tag = 'CREATE TABLE';
+  mismatch := (
+    SELECT string_agg(
+      format('%s is "%s" instead of "%s"', key, left(coalesce(actual, 'missing'), 200), left(expected, 200)), '; ')
+    FROM (SELECT * FROM {schema}.differences(entry.facts, replay) ORDER BY key LIMIT 3) AS first
+  );
+  IF mismatch IS NOT NULL THEN
+    RAISE SQLSTATE 'PGLEC' USING MESSAGE = 'its result differs from that on the publisher: ' || mismatch;
+  END IF;
 END $$;
 
 -- Locks, cancels and lack of resources: the apply worker retries the whole transaction.
-CREATE FUNCTION {schema}.is_transient(code text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$ SELECT code ~ '^(08|25|40|53|55P03|57|58|XX)' $$;
+CREATE FUNCTION {schema}.is_transient(code text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT code ~ '^(08|25|40|53|55P03|57|58|XX)'
+$$;
 
 -- The role had the privileges for its statement, but the subscriber may learn of a GRANT or REASSIGN OWNED only later.
 CREATE FUNCTION {schema}.replay_with_privileges(entry {schema}.ddl, statement text) RETURNS void LANGUAGE plpgsql AS $$
@@ -64,7 +91,9 @@ DECLARE
   revoke text;
 BEGIN
   PERFORM {schema}.replay(entry, statement);
-EXCEPTION WHEN insufficient_privilege OR invalid_schema_name OR undefined_table OR undefined_object OR undefined_function OR SQLSTATE 'PGLEC' THEN
+EXCEPTION WHEN insufficient_privilege OR invalid_schema_name OR undefined_table OR undefined_object
+  OR undefined_function OR SQLSTATE 'PGLEC'
+THEN
   -- Without USAGE on a schema, its objects are not found. Without a grant option, GRANT only warns.
   PERFORM {schema}.set_owners(entry.facts);
   lent := {schema}.lend_privileges(entry.role, entry.facts);
@@ -80,12 +109,27 @@ DECLARE
 BEGIN
   IF entry.facts ? 'extensions' THEN
     -- The subscriber's hosts may have only another version.
-    statement := (SELECT string_agg(format('CREATE EXTENSION IF NOT EXISTS %I SCHEMA %s', e ->> 0, e ->> 1) || coalesce((SELECT format(' VERSION %L', version)
-      FROM pg_available_extension_versions WHERE name = (e ->> 0)::name AND version = e ->> 2), ''), '; ') FROM jsonb_array_elements(entry.facts -> 'extensions') AS e);
+    statement := (
+      SELECT string_agg(
+        format('CREATE EXTENSION IF NOT EXISTS %I SCHEMA %s', e ->> 0, e ->> 1)
+          || coalesce(
+            (
+              SELECT format(' VERSION %L', version)
+              FROM pg_available_extension_versions
+              WHERE name = (e ->> 0)::name AND version = e ->> 2
+            ),
+            ''),
+        '; ')
+      FROM jsonb_array_elements(entry.facts -> 'extensions') AS e
+    );
   END IF;
   PERFORM {schema}.replay_with_privileges(entry, statement);
 EXCEPTION WHEN OTHERS THEN
-  IF {schema}.is_transient(SQLSTATE) OR EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND tag = 'CREATE INDEX') THEN RAISE; END IF;
+  IF {schema}.is_transient(SQLSTATE)
+    OR EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND tag = 'CREATE INDEX')
+  THEN
+    RAISE;
+  END IF;
   FOREACH alternative IN ARRAY ARRAY(SELECT jsonb_array_elements_text(entry.facts -> 'alternatives')) LOOP
     BEGIN
       PERFORM {schema}.replay_with_privileges(entry, alternative);
@@ -98,18 +142,27 @@ EXCEPTION WHEN OTHERS THEN
 END $$;
 
 -- The trigger of table ddl, which fires only for apply workers and `replay_missed`.
-CREATE OR REPLACE FUNCTION {schema}.apply() RETURNS trigger LANGUAGE plpgsql {settings} SET check_function_bodies = off SET pgleap.applying = 'on' AS $$
+CREATE OR REPLACE FUNCTION {schema}.apply()
+RETURNS trigger LANGUAGE plpgsql {settings} SET check_function_bodies = off SET pgleap.applying = 'on' AS $$
 DECLARE
   -- Going on without one of these would lose or change rows.
-  shapes_rows boolean := NEW.tag ~ '^(CREATE TABLE|CREATE TABLE AS|SELECT INTO|CREATE SCHEMA|ALTER TABLE|ALTER SCHEMA|DROP TABLE|DROP SCHEMA|(CREATE|ALTER|DROP) (TYPE|DOMAIN)|IMPORT FOREIGN SCHEMA)$'
+  shapes_rows boolean := NEW.tag ~
+      '^(CREATE TABLE|CREATE TABLE AS|SELECT INTO|CREATE SCHEMA|ALTER TABLE|ALTER SCHEMA|DROP TABLE|DROP SCHEMA|'
+      '(CREATE|ALTER|DROP) (TYPE|DOMAIN)|IMPORT FOREIGN SCHEMA)$'
     OR coalesce(NEW.facts ? 'tables', false);
-  by_hand text := format('apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.', NEW.id)
-    || coalesce(' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.' || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.', '');
+  by_hand text := format(
+      'apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.',
+      NEW.id)
+    || coalesce(
+      ' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.'
+        || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.',
+      '');
   shown oid[];
 BEGIN
   IF NOT {schema}.admit(NEW) THEN RETURN NULL; END IF;
   -- For the rows that may follow.
-  PERFORM set_config('pgleap.keep_readers', CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
+  PERFORM set_config('pgleap.keep_readers',
+      CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
     set_config('pgleap.search_path', coalesce(NEW.settings ->> 'search_path', ''), true);
   NEW.outcome := 'done';
   -- No agent builds indexes in the background yet.
@@ -133,9 +186,11 @@ BEGIN
   ELSIF NEW.problem IS NOT NULL THEN
     IF shapes_rows THEN
       RAISE EXCEPTION USING MESSAGE = format('pgleap: %s was not replicated: %s', NEW.tag, NEW.problem),
-        DETAIL = coalesce(NEW.statement, NEW.facts ->> 'object', 'The statement is unknown.'), HINT = 'On the subscriber, run SET default_transaction_read_only = off, ' || by_hand;
+        DETAIL = coalesce(NEW.statement, NEW.facts ->> 'object', 'The statement is unknown.'),
+        HINT = 'On the subscriber, run SET default_transaction_read_only = off, ' || by_hand;
     END IF;
-    PERFORM {schema}.subscribe(ARRAY[{schema}.relation(t)], '{}') FROM jsonb_array_elements(NEW.facts -> 'unpublished') AS t;
+    PERFORM {schema}.subscribe(ARRAY[{schema}.relation(t)], '{}')
+    FROM jsonb_array_elements(NEW.facts -> 'unpublished') AS t;
     NEW.outcome := 'not replicated: ' || NEW.problem;
   ELSIF NEW.tag = 'CREATE INDEX' AND NEW.facts ? 'later' THEN
     NEW.outcome := 'later';
@@ -144,7 +199,12 @@ BEGIN
     PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
     PERFORM {schema}.relax_domains(false) WHERE NEW.tag = 'ALTER DOMAIN';
     BEGIN
-      IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING' AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')) THEN
+      IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING'
+        AND EXISTS (
+          SELECT FROM {schema}.ddl
+          WHERE outcome <> 'done' AND outcome = 'later' AND NEW.facts -> 'named' ? (facts ->> 'object')
+        )
+      THEN
         RAISE undefined_object USING MESSAGE = 'it drops that object';
       ELSIF NEW.tag = 'REASSIGN OWNED' THEN
         PERFORM {schema}.set_owners(NEW.facts);
@@ -155,20 +215,27 @@ BEGIN
       ELSE
         PERFORM {schema}.replay_any(NEW);
       END IF;
-      NEW.outcome := coalesce('not replicated: ' || (NEW.facts ->> 'differs'), CASE WHEN NEW.facts ? 'later' THEN 'later' ELSE 'done' END);
+      NEW.outcome := coalesce('not replicated: ' || (NEW.facts ->> 'differs'),
+        CASE WHEN NEW.facts ? 'later' THEN 'later' ELSE 'done' END);
       -- What could not be replicated for an object no longer matters once it is dropped.
       UPDATE {schema}.ddl SET outcome = 'done' WHERE NEW.facts ? 'named' AND outcome <> 'done'
         AND NEW.facts -> 'named' ? coalesce(settings ->> 'table', facts ->> 'object');
     EXCEPTION WHEN OTHERS THEN
       IF {schema}.is_transient(SQLSTATE) THEN
         RAISE;
-      ELSIF SQLSTATE IN ('42P01', '42704') AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later') THEN
-        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: %s is waiting for an index build: %s', NEW.tag, SQLERRM);
+      ELSIF SQLSTATE IN ('42P01', '42704')
+        AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later')
+      THEN
+        RAISE EXCEPTION USING ERRCODE = SQLSTATE,
+          MESSAGE = format('pgleap: %s is waiting for an index build: %s', NEW.tag, SQLERRM);
       ELSIF {schema}.resync_instead(NEW.facts) THEN
-        RAISE WARNING 'pgleap: % of % could not be replayed, so the table is resynchronized: %', NEW.tag, NEW.facts ->> 'object', SQLERRM;
+        RAISE WARNING 'pgleap: % of % could not be replayed, so the table is resynchronized: %', NEW.tag,
+          NEW.facts ->> 'object', SQLERRM;
       ELSIF shapes_rows THEN
-        RAISE EXCEPTION USING ERRCODE = SQLSTATE, MESSAGE = format('pgleap: could not replay %s on the subscriber: %s', NEW.tag, SQLERRM),
-          DETAIL = NEW.statement, HINT = 'On the subscriber, run SET default_transaction_read_only = off. Then fix the cause, or ' || by_hand;
+        RAISE EXCEPTION USING ERRCODE = SQLSTATE,
+          MESSAGE = format('pgleap: could not replay %s on the subscriber: %s', NEW.tag, SQLERRM),
+          DETAIL = NEW.statement,
+          HINT = 'On the subscriber, run SET default_transaction_read_only = off. Then fix the cause, or ' || by_hand;
       ELSE
         NEW.outcome := 'failed: ' || SQLERRM;
       END IF;
@@ -179,6 +246,7 @@ BEGIN
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
-  PERFORM {schema}.add_equality({schema}.with_descendants(id)) FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;
+  PERFORM {schema}.add_equality({schema}.with_descendants(id))
+  FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;
   RETURN NEW;
 END $$;

@@ -1,30 +1,43 @@
 -- Gaps in replication. docs/design/failover.md explains them.
 --
--- A gap is a row of table ddl with tag GAP that only the subscriber has. While it is pending, no switchover is possible.
--- Its DDL is `checked` first (gap_ddl.sql), and then all tables are compared.
+-- A gap is a row of table ddl with tag GAP that only the subscriber has. While it is pending, no switchover is
+-- possible. Its DDL is `checked` first (gap_ddl.sql), and then all tables are compared.
 
 -- The facts of the open gap, or NULL.
 CREATE FUNCTION {schema}.gap() RETURNS jsonb LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
 BEGIN
-  RETURN (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' ORDER BY facts ? 'checked', facts ? 'is_skip', id LIMIT 1);
+  RETURN (
+    SELECT facts FROM {schema}.ddl
+    WHERE outcome <> 'done' AND tag = 'GAP'
+    ORDER BY facts ? 'checked', facts ? 'is_skip', id LIMIT 1
+  );
 END $$;
 
 -- Opens a gap, or starts its repair again. Copies that are in progress start again too.
-CREATE FUNCTION {schema}.record_gap(reason text) RETURNS void LANGUAGE plpgsql {settings} SET session_replication_role = origin AS $$
+CREATE FUNCTION {schema}.record_gap(reason text)
+RETURNS void LANGUAGE plpgsql {settings} SET session_replication_role = origin AS $$
 DECLARE token jsonb := jsonb_build_object('token', gen_random_uuid());
 BEGIN
   -- Waits for a concurrent `close_gap`.
   UPDATE {schema}.ddl SET facts = facts - 'checked' - 'is_skip' || token WHERE outcome <> 'done' AND tag = 'GAP';
-  IF NOT FOUND THEN INSERT INTO {schema}.ddl (tag, settings, facts, outcome) VALUES ('GAP', '{}', jsonb_build_object('object', reason) || token, 'pending'); END IF;
+  IF NOT FOUND THEN
+    INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
+    VALUES ('GAP', '{}', jsonb_build_object('object', reason) || token, 'pending');
+  END IF;
   PERFORM {schema}.make_stale(relation) FROM {schema}.tasks() WHERE is_pending AND step IN ('stale', 'copying');
 END $$;
 
 -- The same for a gap in which the subscriber has only missed transactions, so that its repair loses nothing.
 CREATE FUNCTION {schema}.record_skip(reason text) RETURNS void LANGUAGE plpgsql {settings} AS $$
-DECLARE is_skip boolean := (SELECT bool_and(facts ? 'is_skip') FROM (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE) AS open);
+DECLARE
+  is_skip boolean := (
+    SELECT bool_and(facts ? 'is_skip')
+    FROM (SELECT facts FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE) AS open
+  );
 BEGIN
   PERFORM {schema}.record_gap(reason);
-  UPDATE {schema}.ddl SET facts = facts || '{"is_skip": true}' WHERE outcome <> 'done' AND tag = 'GAP' AND coalesce(is_skip, facts ->> 'object' = reason);
+  UPDATE {schema}.ddl SET facts = facts || '{"is_skip": true}'
+  WHERE outcome <> 'done' AND tag = 'GAP' AND coalesce(is_skip, facts ->> 'object' = reason);
 END $$;
 
 -- Has every table compared. Those that differ are resynchronized.
@@ -33,37 +46,65 @@ BEGIN
   UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND facts ->> 'step' = 'comparing';
   -- As `set_task` does, which would take quadratic time.
   INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
-  SELECT 'COMPARE', jsonb_build_object('table', id::regclass::text), jsonb_build_object('relation', id, 'step', 'comparing', 'token', gen_random_uuid(),
-    'since', pg_current_wal_insert_lsn()), 'pending'
-  FROM (SELECT c.oid FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-    WHERE srsubid = (SELECT {schema}.subscription()) AND {schema}.is_replicated(n.nspname) EXCEPT SELECT relation FROM {schema}.tasks()) AS subscribed(id);
+  SELECT 'COMPARE', jsonb_build_object('table', id::regclass::text),
+    jsonb_build_object(
+      'relation', id,
+      'step', 'comparing',
+      'token', gen_random_uuid(),
+      'since', pg_current_wal_insert_lsn()),
+    'pending'
+  FROM (
+    SELECT c.oid
+    FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE srsubid = (SELECT {schema}.subscription()) AND {schema}.is_replicated(n.nspname)
+    EXCEPT SELECT relation FROM {schema}.tasks()
+  ) AS subscribed(id);
 END $$;
 
 -- Ends the gap if no task is left, and then returns the tables that were resynchronized.
 CREATE FUNCTION {schema}.close_gap() RETURNS text[] LANGUAGE plpgsql {settings} SET synchronous_commit = local AS $$
 DECLARE gap record;
 BEGIN
-  SELECT id, at INTO gap FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' AND facts ? 'checked' FOR UPDATE SKIP LOCKED;
+  SELECT id, at INTO gap FROM {schema}.ddl
+  WHERE outcome <> 'done' AND tag = 'GAP' AND facts ? 'checked' FOR UPDATE SKIP LOCKED;
   IF NOT FOUND OR EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
   UPDATE {schema}.ddl SET outcome = 'done' WHERE id = gap.id;
   -- The comparisons have covered the conflicts that the server has counted.
-  IF current_setting('server_version_num')::int >= 180000 THEN PERFORM pg_stat_reset_subscription_stats({schema}.subscription()); END IF;
-  RETURN ARRAY(SELECT DISTINCT settings ->> 'table' FROM {schema}.ddl WHERE tag = 'RESYNC' AND at >= gap.at AND facts ->> 'relation' IS NOT NULL ORDER BY 1);
+  IF current_setting('server_version_num')::int >= 180000 THEN
+    PERFORM pg_stat_reset_subscription_stats({schema}.subscription());
+  END IF;
+  RETURN ARRAY(
+    SELECT DISTINCT settings ->> 'table'
+    FROM {schema}.ddl WHERE tag = 'RESYNC' AND at >= gap.at AND facts ->> 'relation' IS NOT NULL
+    ORDER BY 1
+  );
 END $$;
 
 -- Whether to resynchronize this table, given as `schema.table`, on which the apply worker has failed. Replayed DDL may
 -- have removed the cause, so the worker first gets the time to try again.
 CREATE FUNCTION {schema}.needs_resync_after_gap(name text) RETURNS boolean LANGUAGE sql {settings} AS $$
-  SELECT {schema}.resyncs_automatically() AND EXISTS (SELECT FROM {schema}.gap() AS gap WHERE gap ? 'checked' AND (NOT gap ? 'replayed'
-      OR clock_timestamp() > (gap ->> 'checked')::timestamptz + 2 * current_setting('wal_retrieve_retry_interval')::interval + interval '2 s'))
-    AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t JOIN pg_class c ON c.oid = t.relation JOIN pg_namespace n ON n.oid = c.relnamespace
-      WHERE t.tag = 'RESYNC' AND n.nspname || '.' || c.relname = name)
+  SELECT {schema}.resyncs_automatically()
+    AND EXISTS (
+      SELECT FROM {schema}.gap() AS gap
+      WHERE gap ? 'checked'
+        AND (NOT gap ? 'replayed'
+          OR clock_timestamp() > (gap ->> 'checked')::timestamptz
+            + 2 * current_setting('wal_retrieve_retry_interval')::interval + interval '2 s')
+    )
+    AND NOT EXISTS (
+      SELECT
+      FROM {schema}.tasks() AS t JOIN pg_class c ON c.oid = t.relation JOIN pg_namespace n ON n.oid = c.relnamespace
+      WHERE t.tag = 'RESYNC' AND n.nspname || '.' || c.relname = name
+    )
 $$;
 
 -- Whether the table belongs to an extension of which the publisher had another version when the open gap was checked.
 CREATE FUNCTION {schema}.is_of_updated_extension(of_table oid) RETURNS boolean LANGUAGE sql STABLE AS $$
-  SELECT EXISTS (SELECT FROM pg_depend d JOIN pg_extension e ON e.oid = d.refobjid WHERE d.classid = 'pg_class'::regclass AND d.objid = of_table
-    AND d.deptype = 'e' AND e.extversion <> {schema}.gap() -> 'extensions' ->> e.extname::text)
+  SELECT EXISTS (
+    SELECT FROM pg_depend d JOIN pg_extension e ON e.oid = d.refobjid
+    WHERE d.classid = 'pg_class'::regclass AND d.objid = of_table AND d.deptype = 'e'
+      AND e.extversion <> {schema}.gap() -> 'extensions' ->> e.extname::text
+  )
 $$;
 
 -- The publisher counts its heartbeats, so a skipped or repeated one shows.
@@ -71,6 +112,10 @@ CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsq
 DECLARE reason text := format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark);
 BEGIN
   -- The heartbeats alone do not prove that the publisher has lost nothing.
-  IF NEW.mark > OLD.mark AND {schema}.gap() IS NOT NULL THEN PERFORM {schema}.record_skip(reason); ELSE PERFORM {schema}.record_gap(reason); END IF;
+  IF NEW.mark > OLD.mark AND {schema}.gap() IS NOT NULL THEN
+    PERFORM {schema}.record_skip(reason);
+  ELSE
+    PERFORM {schema}.record_gap(reason);
+  END IF;
   RETURN NULL;
 END $$;

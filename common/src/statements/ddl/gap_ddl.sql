@@ -8,8 +8,11 @@
 CREATE FUNCTION {schema}.admit(entry {schema}.ddl) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   IF EXISTS (SELECT FROM {schema}.ddl WHERE id = entry.id) THEN RETURN false; END IF;
-  IF entry.outcome IS NULL AND entry.tag NOT IN ('TRUNCATE', 'CLUSTER', 'REASSIGN OWNED') AND NOT {schema}.gap() ? 'checked' THEN
-    RAISE 'pgleap: % is waiting for the DDL of a gap in replication', entry.tag USING HINT = 'The agents of both primaries must be running.';
+  IF entry.outcome IS NULL AND entry.tag NOT IN ('TRUNCATE', 'CLUSTER', 'REASSIGN OWNED')
+    AND NOT {schema}.gap() ? 'checked'
+  THEN
+    RAISE 'pgleap: % is waiting for the DDL of a gap in replication', entry.tag
+      USING HINT = 'The agents of both primaries must be running.';
   END IF;
   RETURN true;
 END $$;
@@ -21,10 +24,25 @@ DECLARE
   gap jsonb := {schema}.gap();
   most constant int := 100000;
 BEGIN
-  IF gap IS NULL OR NOT {schema}.is_subscriber() OR {schema}.is_split() OR gap ? 'checked' AND EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
-  RETURN (SELECT jsonb_build_object('token', gap -> 'token', 'slot', (SELECT subslotname FROM pg_subscription WHERE oid = {schema}.subscription()),
-      'known', coalesce(jsonb_object_agg(id, outcome IS NOT NULL AND facts ? 'lsn'), '{}'), 'after', CASE count(*) WHEN most THEN min(at) ELSE '-infinity' END)
-    FROM (SELECT * FROM {schema}.ddl WHERE tag NOT IN ('GAP', 'RESYNC', 'COMPARE', 'TRUNCATE', 'DEFINITION') ORDER BY at DESC LIMIT most) AS newest);
+  IF gap IS NULL
+    OR NOT {schema}.is_subscriber()
+    OR {schema}.is_split()
+    OR gap ? 'checked' AND EXISTS (SELECT FROM {schema}.tasks())
+  THEN
+    RETURN NULL;
+  END IF;
+  RETURN (
+    SELECT jsonb_build_object(
+      'token', gap -> 'token',
+      'slot', (SELECT subslotname FROM pg_subscription WHERE oid = {schema}.subscription()),
+      'known', coalesce(jsonb_object_agg(id, outcome IS NOT NULL AND facts ? 'lsn'), '{}'),
+      'after', CASE count(*) WHEN most THEN min(at) ELSE '-infinity' END)
+    FROM (
+      SELECT * FROM {schema}.ddl
+      WHERE tag NOT IN ('GAP', 'RESYNC', 'COMPARE', 'TRUNCATE', 'DEFINITION')
+      ORDER BY at DESC LIMIT most
+    ) AS newest
+  );
 END $$;
 
 -- On the publisher: the rows of table ddl among the next million changes that a slot will send.
@@ -33,17 +51,22 @@ DECLARE
   own name := 'pgleap_gap_' || pg_backend_pid();
   ids uuid[];
 BEGIN
-  -- Without a copy, this fails while the slot is in use. Then it either moves on, or is released by a worker that waits for the result.
+  -- Without a copy, this fails while the slot is in use. Then it either moves on, or is released by a worker that waits
+  -- for the result.
   IF {schema}.major() < 12 THEN own := slot; ELSE PERFORM pg_copy_logical_replication_slot(slot, own, true); END IF;
   -- An Insert message of pgoutput begins with the table's OID. Its first value follows 13 bytes.
-  ids := ARRAY(SELECT encode(substring(data FROM 14 FOR 36), 'escape')::uuid FROM pg_logical_slot_peek_binary_changes(own, NULL, 1000000,
-      'proto_version', '1', 'publication_names', (SELECT quote_ident(pubname) FROM pg_publication WHERE oid = {schema}.publication()))
-    WHERE substring(data FOR 5) = 'I'::bytea || oidsend('{schema}.ddl'::regclass));
+  ids := ARRAY(
+    SELECT encode(substring(data FROM 14 FOR 36), 'escape')::uuid
+    FROM pg_logical_slot_peek_binary_changes(own, NULL, 1000000, 'proto_version', '1', 'publication_names',
+      (SELECT quote_ident(pubname) FROM pg_publication WHERE oid = {schema}.publication()))
+    WHERE substring(data FOR 5) = 'I'::bytea || oidsend('{schema}.ddl'::regclass)
+  );
   PERFORM pg_drop_replication_slot(own) WHERE own <> slot;
   RETURN ids;
 END $$;
 
--- On the publisher: the first `statements` that the slot has skipped, and the subscriber's statements that are `lost` here.
+-- On the publisher: the first `statements` that the slot has skipped, and the subscriber's statements that are
+-- `lost` here.
 CREATE FUNCTION {schema}.missed_ddl(request jsonb) RETURNS jsonb LANGUAGE plpgsql {settings} AS $$
 DECLARE
   known jsonb := request -> 'known';
@@ -52,18 +75,33 @@ DECLARE
   missed uuid[];
   may_be_open boolean;
 BEGIN
-  SELECT * INTO slot FROM pg_replication_slots WHERE slot_name::text = request ->> 'slot' AND database = current_database()
-    AND starts_with(slot_name, {schema_name}) AND confirmed_flush_lsn IS NOT NULL AND restart_lsn IS NOT NULL;
+  SELECT * INTO slot FROM pg_replication_slots
+  WHERE slot_name::text = request ->> 'slot' AND database = current_database() AND starts_with(slot_name, {schema_name})
+    AND confirmed_flush_lsn IS NOT NULL AND restart_lsn IS NOT NULL;
   IF NOT FOUND THEN RAISE 'the replication slot of the subscription is missing or invalid'; END IF;
-  SELECT array_agg(id), bool_or((facts ->> 'lsn')::pg_lsn >= slot.restart_lsn) INTO missed, may_be_open FROM {schema}.ddl
-  WHERE outcome IS NULL AND tag NOT IN ('TRUNCATE', 'DEFINITION') AND at > after AND NOT known ? id::text AND (facts ->> 'lsn')::pg_lsn < slot.confirmed_flush_lsn;
+  SELECT array_agg(id), bool_or((facts ->> 'lsn')::pg_lsn >= slot.restart_lsn) INTO missed, may_be_open
+  FROM {schema}.ddl
+  WHERE outcome IS NULL AND tag NOT IN ('TRUNCATE', 'DEFINITION') AND at > after AND NOT known ? id::text
+    AND (facts ->> 'lsn')::pg_lsn < slot.confirmed_flush_lsn;
   -- A transaction that was open at the confirmed position is still to come. Its earlier rows need the earlier schema.
-  IF may_be_open THEN missed := ARRAY(SELECT unnest(missed) EXCEPT SELECT unnest({schema}.upcoming_ddl(slot.slot_name))); END IF;
-  RETURN (SELECT jsonb_build_object('token', request -> 'token', 'extensions', (SELECT jsonb_object_agg(extname, extversion) FROM pg_extension),
+  IF may_be_open THEN
+    missed := ARRAY(SELECT unnest(missed) EXCEPT SELECT unnest({schema}.upcoming_ddl(slot.slot_name)));
+  END IF;
+  RETURN (
+    SELECT jsonb_build_object(
+      'token', request -> 'token',
+      'extensions', (SELECT jsonb_object_agg(extname, extversion) FROM pg_extension),
       'lost', ARRAY(SELECT key::uuid FROM jsonb_each(known) WHERE value = 'true' EXCEPT SELECT id FROM {schema}.ddl),
-      'statements', coalesce(jsonb_agg(entry ORDER BY bytes_before), '[]'), 'is_complete', count(*) = coalesce(cardinality(missed), 0))
-    FROM (SELECT entry, sum(octet_length(entry)) OVER (ORDER BY (facts ->> 'lsn')::pg_lsn, at, id) - octet_length(entry) AS bytes_before
-      FROM {schema}.ddl d, concat(to_jsonb(d)) AS entry WHERE id = ANY (missed)) AS ordered WHERE bytes_before < 4000000);
+      'statements', coalesce(jsonb_agg(entry ORDER BY bytes_before), '[]'),
+      'is_complete', count(*) = coalesce(cardinality(missed), 0))
+    FROM (
+      SELECT entry,
+        sum(octet_length(entry)) OVER (ORDER BY (facts ->> 'lsn')::pg_lsn, at, id) - octet_length(entry) AS bytes_before
+      FROM {schema}.ddl d, concat(to_jsonb(d)) AS entry
+      WHERE id = ANY (missed)
+    ) AS ordered
+    WHERE bytes_before < 4000000
+  );
 END $$;
 
 -- Lists the statements that the publisher has lost, and resynchronizes their tables, which undoes most of ALTER TABLE.
@@ -71,17 +109,27 @@ END $$;
 CREATE FUNCTION {schema}.note_lost_ddl(reply jsonb) RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE outlines jsonb;
 BEGIN
-  FOR outlines IN UPDATE {schema}.ddl SET facts = facts - 'lsn' || jsonb_build_object('needs_rows', tag = 'REFRESH MATERIALIZED VIEW'),
-      outcome = CASE WHEN tag IN ('CLUSTER', 'REASSIGN OWNED') OR facts ?| '{for_copy,revoked}' THEN 'done' ELSE {lost} END
-    WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text(reply -> 'lost')::uuid)) RETURNING facts -> 'outlines'
+  FOR outlines IN
+    UPDATE {schema}.ddl
+    SET facts = facts - 'lsn' || jsonb_build_object('needs_rows', tag = 'REFRESH MATERIALIZED VIEW'),
+      outcome = CASE
+        WHEN tag IN ('CLUSTER', 'REASSIGN OWNED') OR facts ?| '{for_copy,revoked}' THEN 'done'
+        ELSE {lost}
+      END
+    WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text(reply -> 'lost')::uuid))
+    RETURNING facts -> 'outlines'
   LOOP
-    PERFORM {schema}.make_stale({schema}.relation(o -> 'name')) FROM jsonb_array_elements(outlines) AS o WHERE {schema}.resyncs_automatically();
+    PERFORM {schema}.make_stale({schema}.relation(o -> 'name'))
+    FROM jsonb_array_elements(outlines) AS o
+    WHERE {schema}.resyncs_automatically();
   END LOOP;
 END $$;
 
 -- The objects that a statement has created, changed or dropped.
 CREATE FUNCTION {schema}.affected(facts jsonb) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
-  SELECT ARRAY(SELECT jsonb_array_elements_text(facts -> 'objects') UNION ALL SELECT jsonb_object_keys(facts -> 'dropped'))
+  SELECT ARRAY(
+    SELECT jsonb_array_elements_text(facts -> 'objects') UNION ALL SELECT jsonb_object_keys(facts -> 'dropped')
+  )
 $$;
 
 -- Inserts a row as the apply worker would have, so the statement runs in the sandbox of its role, and is verified.
@@ -96,11 +144,16 @@ BEGIN
     NULL;
   ELSIF entry.facts ? 'empty' OR entry.tag = 'ALTER EXTENSION' THEN
     entry.problem := 'the rows that it wrote were skipped in a gap in replication';
-  ELSIF EXISTS (SELECT FROM {schema}.ddl WHERE outcome IS NOT NULL AND (facts ->> 'lsn')::pg_lsn > (entry.facts ->> 'lsn')::pg_lsn
-      AND {schema}.affected(facts) && {schema}.affected(entry.facts)) THEN
+  ELSIF EXISTS (
+    SELECT FROM {schema}.ddl
+    WHERE outcome IS NOT NULL AND (facts ->> 'lsn')::pg_lsn > (entry.facts ->> 'lsn')::pg_lsn
+      AND {schema}.affected(facts) && {schema}.affected(entry.facts)
+  ) THEN
     entry.problem := 'it was skipped in a gap in replication, and a later statement has changed the same object';
   ELSIF entry.facts ? 'keep_readers' THEN
-    entry.facts := entry.facts || '{"needs_rows": true, "differs": "its rows were skipped in a gap in replication: refresh it again on the publisher"}';
+    entry.facts := entry.facts
+      || '{"needs_rows": true, "differs": "its rows were skipped in a gap in replication: '
+        'refresh it again on the publisher"}';
   END IF;
   BEGIN
     INSERT INTO {schema}.ddl SELECT (entry).*;
@@ -115,7 +168,9 @@ END $$;
 -- Lets later statements pass, and has every table compared, unless the gap has grown since the request.
 CREATE FUNCTION {schema}.ddl_checked(reply jsonb) RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
-  UPDATE {schema}.ddl SET facts = facts || jsonb_build_object('checked', clock_timestamp(), 'extensions', reply -> 'extensions')
-  WHERE outcome <> 'done' AND tag = 'GAP' AND NOT facts ? 'checked' AND facts -> 'token' = reply -> 'token' AND reply -> 'is_complete' = 'true';
+  UPDATE {schema}.ddl
+  SET facts = facts || jsonb_build_object('checked', clock_timestamp(), 'extensions', reply -> 'extensions')
+  WHERE outcome <> 'done' AND tag = 'GAP' AND NOT facts ? 'checked' AND facts -> 'token' = reply -> 'token'
+    AND reply -> 'is_complete' = 'true';
   IF FOUND THEN PERFORM {schema}.compare_all(); END IF;
 END $$;

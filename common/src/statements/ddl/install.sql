@@ -1,7 +1,8 @@
 -- The triggers.
 
-CREATE TRIGGER note_missed_heartbeat AFTER UPDATE ON {schema}.marker FOR EACH ROW
-  WHEN (NEW.side IN ('old, heartbeats', 'new, heartbeats') AND NEW.mark <> OLD.mark + 1) EXECUTE FUNCTION {schema}.note_missed_heartbeat();
+CREATE TRIGGER note_missed_heartbeat AFTER UPDATE ON {schema}.marker
+  FOR EACH ROW WHEN (NEW.side IN ('old, heartbeats', 'new, heartbeats') AND NEW.mark <> OLD.mark + 1)
+  EXECUTE FUNCTION {schema}.note_missed_heartbeat();
 ALTER TABLE {schema}.marker ENABLE REPLICA TRIGGER note_missed_heartbeat;
 
 CREATE TRIGGER receive_rows BEFORE INSERT ON {schema}.copied FOR EACH ROW EXECUTE FUNCTION {schema}.receive_rows();
@@ -18,7 +19,8 @@ END $$;
 
 CREATE EVENT TRIGGER {on_drop} ON sql_drop EXECUTE FUNCTION {schema}.note_dropped();
 CREATE EVENT TRIGGER {on_rewrite} ON table_rewrite EXECUTE FUNCTION {schema}.note_rewritten();
-CREATE EVENT TRIGGER {on_start_caller} ON ddl_command_start WHEN TAG IN ({start_tags}) EXECUTE FUNCTION {schema}.note_caller();
+CREATE EVENT TRIGGER {on_start_caller} ON ddl_command_start WHEN TAG IN ({start_tags})
+  EXECUTE FUNCTION {schema}.note_caller();
 CREATE EVENT TRIGGER {on_start} ON ddl_command_start WHEN TAG IN ({start_tags}) EXECUTE FUNCTION {schema}.before_ddl();
 CREATE EVENT TRIGGER {on_end_caller} ON ddl_command_end EXECUTE FUNCTION {schema}.note_caller();
 CREATE EVENT TRIGGER {on_end} ON ddl_command_end EXECUTE FUNCTION {schema}.after_ddl();

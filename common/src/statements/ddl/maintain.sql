@@ -23,11 +23,21 @@ END $$;
 
 -- The agent of each primary calls this every few seconds, and before a switchover. Returns the names of tables that are
 -- not published yet because others have locked them.
-CREATE FUNCTION {schema}.maintain(is_publisher boolean) RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
+CREATE FUNCTION {schema}.maintain(is_publisher boolean)
+RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
 BEGIN
-  DELETE FROM {schema}.state WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.state s
-    WHERE CASE s.pid WHEN 0 THEN NOT is_publisher AND s.key NOT IN ('owners', 'clustered') ELSE s.at < now() - interval '1 min'
-      AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at) END FOR UPDATE SKIP LOCKED));
+  DELETE FROM {schema}.state
+  WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM {schema}.state s
+    WHERE CASE s.pid
+      WHEN 0 THEN NOT is_publisher AND s.key NOT IN ('owners', 'clustered')
+      ELSE s.at < now() - interval '1 min'
+        AND NOT EXISTS (
+          SELECT FROM pg_stat_activity a WHERE a.pid = s.pid AND a.state = 'active' AND a.query_start <= s.at
+        )
+    END
+    FOR UPDATE SKIP LOCKED
+  ));
   PERFORM {schema}.repair_catalogs();
   -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
   PERFORM {schema}.watch_truncates();

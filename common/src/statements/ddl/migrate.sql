@@ -4,10 +4,13 @@ DO $$
 DECLARE statement text;
 BEGIN
   FOREACH statement IN ARRAY ARRAY(
-    SELECT format('DROP EVENT TRIGGER %I', evtname) FROM pg_event_trigger WHERE starts_with(evtname, '!' || {schema_name})
-    UNION ALL SELECT format('DROP FUNCTION %s CASCADE', oid::regprocedure) FROM pg_proc
-    WHERE pronamespace = '{schema}'::regnamespace AND proname NOT IN ('apply', 'policy', 'be_patient', 'run'))
-  LOOP
+    SELECT format('DROP EVENT TRIGGER %I', evtname)
+    FROM pg_event_trigger WHERE starts_with(evtname, '!' || {schema_name})
+    UNION ALL
+    SELECT format('DROP FUNCTION %s CASCADE', oid::regprocedure)
+    FROM pg_proc
+    WHERE pronamespace = '{schema}'::regnamespace AND proname NOT IN ('apply', 'policy', 'be_patient', 'run')
+  ) LOOP
     EXECUTE statement;
   END LOOP;
 END $$;

@@ -1,10 +1,12 @@
 -- Lets the apply worker apply changes that it would otherwise refuse.
 
--- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table that
--- one of them references. So an internal trigger of that table announces the TRUNCATE.
+-- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table
+-- that one of them references. So an internal trigger of that table announces the TRUNCATE.
 CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
-  PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('truncated', {schema}.names(ARRAY[TG_RELID]) -> 0), NULL) WHERE NOT {schema}.is_subscriber();
+  PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('truncated', {schema}.names(ARRAY[TG_RELID]) -> 0),
+    NULL)
+  WHERE NOT {schema}.is_subscriber();
   RETURN NULL;
 END $$;
 
@@ -14,8 +16,10 @@ DECLARE
   announce oid := '{schema}.announce_truncate'::regproc;
   referenced regclass;
 BEGIN
-  FOREACH referenced IN ARRAY {schema}.logged(ARRAY(SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
-    WHERE contype = 'f' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce)))
+  FOREACH referenced IN ARRAY {schema}.logged(ARRAY(
+    SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
+    WHERE contype = 'f' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce)
+  ))
   LOOP
     BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', referenced);
@@ -77,26 +81,44 @@ BEGIN
     FROM jsonb_array_elements(coalesce(facts -> 'outlines', facts -> 'definitions')) AS one), true);
 END $$;
 
--- In a table without a key, the apply worker finds a row by comparing each column with its type's default operator class.
--- This gives such a class to the built-in types of these tables that lack one (json, point and the like).
+-- In a table without a key, the apply worker finds a row by comparing each column with its type's default operator
+-- class. This gives such a class to the built-in types of these tables that lack one (json, point and the like).
 CREATE FUNCTION {schema}.add_equality(tables oid[]) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE one record;
 BEGIN
-  FOR one IN WITH RECURSIVE part(id) AS (
+  FOR one IN
+    WITH RECURSIVE part(id) AS (
       SELECT atttypid FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND attgenerated = ''
-      WHERE c.oid = ANY (tables) AND relkind = 'r' AND relreplident = 'f' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
-      UNION SELECT unnest(ARRAY[typbasetype, typelem] || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0))
-      FROM part JOIN pg_type ON oid = id WHERE id >= 16384 OR typcategory = 'A')
-    SELECT typname, typlen FROM part JOIN pg_type t ON t.oid = id
-    WHERE id < 16384 AND typname IN ('json', 'jsonpath', 'xml', 'point', 'line', 'lseg', 'box', 'path', 'polygon', 'circle', 'refcursor', 'pg_snapshot', 'txid_snapshot')
-      AND NOT EXISTS (SELECT FROM pg_opclass WHERE opcintype = id AND opcdefault AND opcmethod IN (SELECT oid FROM pg_am WHERE amname IN ('btree', 'hash')))
+      WHERE c.oid = ANY (tables) AND relkind = 'r' AND relreplident = 'f'
+        AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
+      UNION
+      SELECT unnest(
+        ARRAY[typbasetype, typelem]
+        || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0))
+      FROM part JOIN pg_type ON oid = id
+      WHERE id >= 16384 OR typcategory = 'A'
+    )
+    SELECT typname, typlen
+    FROM part JOIN pg_type t ON t.oid = id
+    WHERE id < 16384
+      AND typname IN ('json', 'jsonpath', 'xml', 'point', 'line', 'lseg', 'box', 'path', 'polygon', 'circle',
+        'refcursor', 'pg_snapshot', 'txid_snapshot')
+      AND NOT EXISTS (
+        SELECT FROM pg_opclass
+        WHERE opcintype = id AND opcdefault AND opcmethod IN (SELECT oid FROM pg_am WHERE amname IN ('btree', 'hash'))
+      )
   LOOP
     -- ANALYZE uses the operator too, so long values are compared as bytes.
-    EXECUTE format('CREATE FUNCTION {schema}.is_identical(%1$s, %1$s) RETURNS boolean IMMUTABLE STRICT %2$s; '
+    EXECUTE format(
+      'CREATE FUNCTION {schema}.is_identical(%1$s, %1$s) RETURNS boolean IMMUTABLE STRICT %2$s; '
       'CREATE OPERATOR {schema}.=== (FUNCTION = {schema}.is_identical, LEFTARG = %1$s, RIGHTARG = %1$s); '
-      'CREATE OPERATOR CLASS {schema}.%1$s DEFAULT FOR TYPE %1$s USING hash AS OPERATOR 1 {schema}.===', one.typname,
-      CASE one.typlen WHEN -1 THEN 'LANGUAGE internal AS ''byteaeq'''
-        ELSE format('LANGUAGE sql AS ''SELECT pg_catalog.byteaeq(pg_catalog.%1$s_send($1), pg_catalog.%1$s_send($2))''', one.typname) END);
+      'CREATE OPERATOR CLASS {schema}.%1$s DEFAULT FOR TYPE %1$s USING hash AS OPERATOR 1 {schema}.===',
+      one.typname,
+      CASE one.typlen
+        WHEN -1 THEN 'LANGUAGE internal AS ''byteaeq'''
+        ELSE format('LANGUAGE sql AS ''SELECT pg_catalog.byteaeq(pg_catalog.%1$s_send($1), pg_catalog.%1$s_send($2))''',
+          one.typname)
+      END);
   END LOOP;
 END $$;
 ALTER FUNCTION {schema}.add_equality SET pgleap.local = 'internal';
@@ -105,9 +127,13 @@ ALTER FUNCTION {schema}.add_equality SET pgleap.local = 'internal';
 CREATE FUNCTION {schema}.drop_equality() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE statement text;
 BEGIN
-  FOREACH statement IN ARRAY ARRAY(SELECT format('DROP OPERATOR FAMILY {schema}.%1$s USING hash; DROP OPERATOR {schema}.=== (%1$s, %1$s); '
-    'DROP FUNCTION {schema}.is_identical(%1$s, %1$s)', opcname) FROM pg_opclass WHERE opcnamespace = '{schema}'::regnamespace)
-  LOOP
+  FOREACH statement IN ARRAY ARRAY(
+    SELECT format(
+      'DROP OPERATOR FAMILY {schema}.%1$s USING hash; DROP OPERATOR {schema}.=== (%1$s, %1$s); '
+      'DROP FUNCTION {schema}.is_identical(%1$s, %1$s)',
+      opcname)
+    FROM pg_opclass WHERE opcnamespace = '{schema}'::regnamespace
+  ) LOOP
     BEGIN
       EXECUTE statement;
     EXCEPTION WHEN dependent_objects_still_exist OR lock_not_available THEN NULL;

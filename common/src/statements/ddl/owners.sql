@@ -3,53 +3,84 @@
 -- The bootstrap superuser has no entries in pg_shdepend.
 CREATE FUNCTION {schema}.owner(class oid, id oid) RETURNS name LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN pg_get_userbyid(coalesce((SELECT refobjid FROM pg_shdepend WHERE classid = class AND objid = id AND deptype = 'o'
-    AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())), 10));
+  RETURN pg_get_userbyid(coalesce(
+    (
+      SELECT refobjid FROM pg_shdepend
+      WHERE classid = class AND objid = id AND deptype = 'o'
+        AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+    ),
+    10));
 END $$;
 
 -- The objects of this database whose owner ALTER can change.
 CREATE FUNCTION {schema}.owned() RETURNS TABLE (class oid, id oid, owner oid, xmin xid) LANGUAGE sql STABLE AS $$
-  SELECT classid, objid, refobjid, xmin FROM pg_shdepend
-  WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND deptype = 'o' AND classid NOT IN (
-    'pg_largeobject'::regclass, 'pg_extension'::regclass, 'pg_default_acl'::regclass, 'pg_user_mapping'::regclass, 'pg_subscription'::regclass)
+  SELECT classid, objid, refobjid, xmin
+  FROM pg_shdepend
+  WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND deptype = 'o'
+    AND classid NOT IN ('pg_largeobject'::regclass, 'pg_extension'::regclass, 'pg_default_acl'::regclass,
+      'pg_user_mapping'::regclass, 'pg_subscription'::regclass)
 $$;
 
 CREATE FUNCTION {schema}.ownership(class oid, id oid) RETURNS jsonb LANGUAGE sql STABLE AS $$
   -- Old minor releases cannot return the address of an event trigger.
-  SELECT jsonb_build_object('address', coalesce((SELECT jsonb_build_object('type', 'event trigger', 'object_names', ARRAY[evtname], 'object_args', '[]'::jsonb)
-    FROM pg_event_trigger WHERE tableoid = class AND oid = id), to_jsonb(pg_identify_object_as_address(class, id, 0))), 'owner', {schema}.owner(class, id))
+  SELECT jsonb_build_object(
+    'address', coalesce(
+      (
+        SELECT jsonb_build_object('type', 'event trigger', 'object_names', ARRAY[evtname], 'object_args', '[]'::jsonb)
+        FROM pg_event_trigger WHERE tableoid = class AND oid = id
+      ),
+      to_jsonb(pg_identify_object_as_address(class, id, 0))),
+    'owner', {schema}.owner(class, id))
 $$;
 
 -- The bootstrap superuser's objects whose owner ALTER can change, and whose catalog rows are not older than `horizon`.
 CREATE FUNCTION {schema}.owned_by_bootstrap(horizon xid) RETURNS TABLE (class oid, id oid) LANGUAGE plpgsql AS $$
 DECLARE catalog record;
 BEGIN
-  FOR catalog IN SELECT c.oid::regclass AS name, attname AS owner FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
-    WHERE c.oid < 16384 AND relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r' AND NOT relisshared AND attname ~ 'owner$'
-      AND relname NOT IN ('pg_largeobject_metadata', 'pg_extension')
+  FOR catalog IN
+    SELECT c.oid::regclass AS name, attname AS owner
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+    WHERE c.oid < 16384 AND relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r' AND NOT relisshared
+      AND attname ~ 'owner$' AND relname NOT IN ('pg_largeobject_metadata', 'pg_extension')
   LOOP
-    RETURN QUERY EXECUTE format('SELECT tableoid, oid FROM %s o WHERE oid >= 16384 AND %I = 10 AND age(xmin) <= age($1) %s AND NOT EXISTS ('
-      'SELECT FROM pg_depend WHERE classid = o.tableoid AND objid = o.oid AND objsubid = 0 AND deptype = ''i'')', catalog.name, catalog.owner,
-      CASE catalog.owner WHEN 'relowner' THEN 'AND relkind NOT IN (''i'', ''I'')' END) USING horizon;
+    RETURN QUERY
+      EXECUTE format(
+          'SELECT tableoid, oid FROM %s o WHERE oid >= 16384 AND %I = 10 AND age(xmin) <= age($1) %s AND NOT EXISTS ('
+          'SELECT FROM pg_depend WHERE classid = o.tableoid AND objid = o.oid AND objsubid = 0 AND deptype = ''i'')',
+          catalog.name, catalog.owner, CASE catalog.owner WHEN 'relowner' THEN 'AND relkind NOT IN (''i'', ''I'')' END)
+        USING horizon;
   END LOOP;
 END $$;
 
 -- Sends the owners that may have changed since `send_changed_owners` last did. It names each object, because one that
 -- only the subscriber has must keep its owner.
 CREATE FUNCTION {schema}.send_owners() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE horizon xid := coalesce(({schema}.recall('owners', 0) ->> 'horizon')::xid, (SELECT xmin FROM pg_class WHERE oid = '{schema}.by_hand'::regclass));
+DECLARE
+  horizon xid := coalesce(({schema}.recall('owners', 0) ->> 'horizon')::xid,
+    (SELECT xmin FROM pg_class WHERE oid = '{schema}.by_hand'::regclass));
 BEGIN
-  PERFORM {schema}.send('REASSIGN OWNED', NULL, '{}', jsonb_build_object('owners', (SELECT jsonb_agg({schema}.ownership(class, id))
-    FROM (SELECT class, id FROM {schema}.owned() WHERE age(xmin) <= age(horizon) UNION SELECT * FROM {schema}.owned_by_bootstrap(horizon) OFFSET 0) AS changed
-    WHERE {schema}.is_replicated((pg_identify_object(class, id, 0)).schema))), NULL);
+  PERFORM {schema}.send('REASSIGN OWNED', NULL, '{}',
+    jsonb_build_object(
+      'owners', (
+        SELECT jsonb_agg({schema}.ownership(class, id))
+        FROM (
+          SELECT class, id FROM {schema}.owned() WHERE age(xmin) <= age(horizon)
+          UNION SELECT * FROM {schema}.owned_by_bootstrap(horizon) OFFSET 0
+        ) AS changed
+        WHERE {schema}.is_replicated((pg_identify_object(class, id, 0)).schema)
+      )),
+    NULL);
 END $$;
 
 CREATE FUNCTION {schema}.send_changed_owners() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   horizon bigint := txid_snapshot_xmin(txid_current_snapshot()) & 4294967295;
   -- An object may have been created and given to the bootstrap superuser in between, so statements count too.
-  digest text := (SELECT concat_ws(' ', sum(hashtextextended(concat_ws(' ', class, id, owner), 0)),
-    (SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'CLUSTER', 'TRUNCATE'))) FROM {schema}.owned());
+  digest text := (
+    SELECT concat_ws(' ', sum(hashtextextended(concat_ws(' ', class, id, owner), 0)),
+      (SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'CLUSTER', 'TRUNCATE')))
+    FROM {schema}.owned()
+  );
 BEGIN
   IF {schema}.policy() <> 'carry' OR {schema}.recall('owners', 0) ->> 'digest' = digest THEN RETURN; END IF;
   -- No other DDL may commit between reading the owners and this transaction's commit.
@@ -66,15 +97,30 @@ DECLARE
   object record := pg_identify_object(class, id, 0);
   has_multirange_owners boolean := current_setting('server_version_num')::int < 170000;
 BEGIN
-  -- A sequence that belongs to a column changes with its table. From version 17 on, so does a multirange with its range.
-  IF {schema}.owner(class, id) = owner OR NOT {schema}.is_replicated(object.schema) OR {schema}.is_local({schema}.key(class, id) || ': owner')
-    OR object.type = 'sequence' AND EXISTS (SELECT FROM pg_depend WHERE classid = class AND objid = id AND refobjsubid > 0 AND deptype IN ('a', 'i'))
-    OR object.type = 'type' AND NOT has_multirange_owners AND EXISTS (SELECT FROM pg_type WHERE oid = id AND typtype = 'm')
-    OR class IN ('pg_extension'::regclass, 'pg_default_acl'::regclass, 'pg_user_mapping'::regclass) THEN RETURN; END IF;
+  -- A sequence that belongs to a column changes with its table. From version 17 on, so does a multirange with
+  -- its range.
+  IF {schema}.owner(class, id) = owner
+    OR NOT {schema}.is_replicated(object.schema)
+    OR {schema}.is_local({schema}.key(class, id) || ': owner')
+    OR object.type = 'sequence' AND EXISTS (
+      SELECT FROM pg_depend WHERE classid = class AND objid = id AND refobjsubid > 0 AND deptype IN ('a', 'i')
+    )
+    OR object.type = 'type' AND NOT has_multirange_owners
+      AND EXISTS (SELECT FROM pg_type WHERE oid = id AND typtype = 'm')
+    OR class IN ('pg_extension'::regclass, 'pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
+  THEN
+    RETURN;
+  END IF;
   PERFORM {schema}.have_role(owner);
-  EXECUTE format('ALTER %s %s OWNER TO %I', CASE object.type WHEN 'statistics object' THEN 'statistics' WHEN 'composite type' THEN 'type'
-    ELSE replace(object.type, '-', ' ') END, object.identity, owner);
-  PERFORM {schema}.set_owner(class, t.oid, set_owner.owner) FROM pg_depend d JOIN pg_type t ON t.oid = d.objid AND t.typtype = 'm'
+  EXECUTE format('ALTER %s %s OWNER TO %I',
+    CASE object.type
+      WHEN 'statistics object' THEN 'statistics'
+      WHEN 'composite type' THEN 'type'
+      ELSE replace(object.type, '-', ' ')
+    END,
+    object.identity, owner);
+  PERFORM {schema}.set_owner(class, t.oid, set_owner.owner)
+  FROM pg_depend d JOIN pg_type t ON t.oid = d.objid AND t.typtype = 'm'
   WHERE object.type = 'type' AND has_multirange_owners AND (d.classid, d.refclassid, d.refobjid) = (class, class, id);
 END $$;
 
@@ -86,7 +132,8 @@ BEGIN
   FOR one IN SELECT * FROM jsonb_array_elements(facts -> 'owners') LOOP
     object := NULL;
     BEGIN
-      object := pg_get_object_address(one #>> '{address,type}', ARRAY(SELECT jsonb_array_elements_text(one #> '{address,object_names}')),
+      object := pg_get_object_address(one #>> '{address,type}',
+        ARRAY(SELECT jsonb_array_elements_text(one #> '{address,object_names}')),
         ARRAY(SELECT jsonb_array_elements_text(one #> '{address,object_args}')));
       -- Rolling back releases the lock that the lookup took.
       RAISE SQLSTATE 'PGLEB';
@@ -103,9 +150,12 @@ END $$;
 CREATE FUNCTION {schema}.send_clustered_indexes() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   known jsonb := coalesce({schema}.recall('clustered', 0), '[]');
-  present oid[] := ARRAY(SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indisclustered AND relpersistence <> 't'
-    AND indrelid >= 16384 AND relnamespace <> 'pg_toast'::regnamespace
-    AND age(pg_index.xmin) <= (SELECT age(xmin) FROM pg_class WHERE oid = '{schema}.by_hand'::regclass) ORDER BY 1);
+  present oid[] := ARRAY(
+    SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indisclustered AND relpersistence <> 't' AND indrelid >= 16384 AND relnamespace <> 'pg_toast'::regnamespace
+      AND age(pg_index.xmin) <= (SELECT age(xmin) FROM pg_class WHERE oid = '{schema}.by_hand'::regclass)
+    ORDER BY 1
+  );
 BEGIN
   IF to_jsonb(present) = known OR {schema}.policy() <> 'carry' THEN RETURN; END IF;
   PERFORM {schema}.remember('clustered', to_jsonb(present), 0);
@@ -117,9 +167,11 @@ END $$;
 CREATE FUNCTION {schema}.set_clustered_indexes(names jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE statement text;
 BEGIN
-  FOREACH statement IN ARRAY ARRAY(SELECT format('ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, name ->> 1)
-    FROM jsonb_array_elements(names) AS name JOIN pg_index ON indexrelid = {schema}.relation(name) WHERE NOT indisclustered)
-  LOOP
+  FOREACH statement IN ARRAY ARRAY(
+    SELECT format('ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, name ->> 1)
+    FROM jsonb_array_elements(names) AS name JOIN pg_index ON indexrelid = {schema}.relation(name)
+    WHERE NOT indisclustered
+  ) LOOP
     EXECUTE statement;
   END LOOP;
 END $$;

@@ -8,17 +8,30 @@ DECLARE
 BEGIN
   -- ALTER DEFAULT PRIVILEGES may have granted anything. With TRIGGER, a user could have code run as superuser.
   FOREACH statement IN ARRAY ARRAY(
-    SELECT format('CREATE TRIGGER refuse_write BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s FOR EACH STATEMENT '
-      'WHEN (NOT pg_has_role(10::oid, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()', t::regclass) FROM unnest(tables) AS t
-    UNION ALL SELECT DISTINCT format('REVOKE %s FROM %s CASCADE', privilege, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) FROM (
-      SELECT format('%s ON %s', privilege_type, oid::regclass), grantee, relowner FROM pg_class, aclexplode(relacl)
+    SELECT format(
+      'CREATE TRIGGER refuse_write BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s FOR EACH STATEMENT '
+      'WHEN (NOT pg_has_role(10::oid, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()',
+      t::regclass)
+    FROM unnest(tables) AS t
+    UNION ALL
+    SELECT DISTINCT format('REVOKE %s FROM %s CASCADE', privilege,
+      CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+    FROM (
+      SELECT format('%s ON %s', privilege_type, oid::regclass), grantee, relowner
+      FROM pg_class, aclexplode(relacl)
       WHERE oid = ANY (tables) AND privilege_type <> 'SELECT'
       UNION ALL SELECT 'INSERT ON {schema}.ddl', 0, 10
-      UNION ALL SELECT 'ALL ON ALL FUNCTIONS IN SCHEMA {schema}', grantee, proowner FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+      UNION ALL
+      SELECT 'ALL ON ALL FUNCTIONS IN SCHEMA {schema}', grantee, proowner
+      FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
       WHERE pronamespace = '{schema}'::regnamespace
-      UNION ALL SELECT 'CREATE ON SCHEMA {schema}', grantee, nspowner FROM pg_namespace, aclexplode(nspacl) WHERE oid = '{schema}'::regnamespace)
-      AS granted(privilege, grantee, owner) WHERE grantee <> owner)
-  LOOP
+      UNION ALL
+      SELECT 'CREATE ON SCHEMA {schema}', grantee, nspowner
+      FROM pg_namespace, aclexplode(nspacl)
+      WHERE oid = '{schema}'::regnamespace
+    ) AS granted(privilege, grantee, owner)
+    WHERE grantee <> owner
+  ) LOOP
     EXECUTE statement;
   END LOOP;
   -- ALTER TABLE would refuse, because the migration runs within an INSERT into one of the tables.
@@ -30,9 +43,15 @@ END $$;
 DO $$
 DECLARE owner oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
 BEGIN
-  IF NOT pg_has_role(owner, 10, 'USAGE') AND NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-      WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_' AND NOT has_table_privilege(owner, c.oid, 'SELECT')
-        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')) THEN
-    EXECUTE format('GRANT SELECT ON ALL TABLES IN SCHEMA {schema} TO %s', coalesce(to_regrole('pg_database_owner'), owner::regrole));
+  IF NOT pg_has_role(owner, 10, 'USAGE')
+    AND NOT EXISTS (
+      SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+      WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_'
+        AND NOT has_table_privilege(owner, c.oid, 'SELECT')
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+    )
+  THEN
+    EXECUTE format('GRANT SELECT ON ALL TABLES IN SCHEMA {schema} TO %s',
+      coalesce(to_regrole('pg_database_owner'), owner::regrole));
   END IF;
 END $$;

@@ -6,7 +6,9 @@
 
 CREATE FUNCTION {schema}.publication() RETURNS oid LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND pg_has_role(pubowner, 10, 'USAGE') LIMIT 1);
+  RETURN (
+    SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND pg_has_role(pubowner, 10, 'USAGE') LIMIT 1
+  );
 END $$;
 
 CREATE FUNCTION {schema}.is_subscriber() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
@@ -18,8 +20,11 @@ END $$;
 -- Those of the tables whose rows are replicated. pg_repack fills its working tables on each cluster separately.
 CREATE FUNCTION {schema}.logged(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN ARRAY(SELECT c.oid FROM pg_class c WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
-    AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace IS NOT DISTINCT FROM to_regnamespace('repack')));
+  RETURN ARRAY(
+    SELECT c.oid FROM pg_class c
+    WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
+      AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace IS NOT DISTINCT FROM to_regnamespace('repack'))
+  );
 END $$;
 
 -- Those of the tables in which publishing would make UPDATE and DELETE fail.
@@ -29,7 +34,8 @@ BEGIN
   RETURN ARRAY(SELECT u.oid FROM ({unusable}) AS u WHERE u.oid = ANY (tables) AND u.wanted IS NULL);
 END $$;
 
--- Those of the tables that the publication should have and lacks. NOT EXISTS would be planned as a join with its whole list.
+-- Those of the tables that the publication should have and lacks. NOT EXISTS would be planned as a join with its
+-- whole list.
 CREATE FUNCTION {schema}.unlisted(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 DECLARE
   publication oid := {schema}.publication();
@@ -61,12 +67,15 @@ END $$;
 
 -- The same by name. The replay of release d7a66c2 calls it after the migration.
 CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE sql SET enable_seqscan = off AS $$
-  SELECT {schema}.track(ARRAY(SELECT id FROM jsonb_array_elements(tables) AS t, {schema}.relation(t) AS id WHERE id IS NOT NULL))
+  SELECT {schema}.track(ARRAY(
+    SELECT id FROM jsonb_array_elements(tables) AS t, {schema}.relation(t) AS id WHERE id IS NOT NULL
+  ))
 $$;
 
 -- Stops publishing a table that cannot be published, and tells the subscriber once.
 CREATE FUNCTION {schema}.unpublish(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE problem text := 'PostgreSQL cannot publish a table that has generated columns and no primary key on ordinary columns';
+DECLARE
+  problem text := 'PostgreSQL cannot publish a table that has generated columns and no primary key on ordinary columns';
 BEGIN
   IF {schema}.publication() IS NULL THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
   PERFORM {schema}.unlist(of_table);
@@ -82,18 +91,28 @@ CREATE FUNCTION {schema}.report_unpublished() RETURNS void LANGUAGE plpgsql AS $
 DECLARE tables oid[];
 BEGIN
   IF NOT {schema}.is_subscriber() THEN RETURN; END IF;
-  WITH sent AS (UPDATE {schema}.ddl SET outcome = 'done' WHERE tag = 'INSERT' AND outcome IS NULL RETURNING (facts ->> 'relation')::oid AS id)
+  WITH sent AS (
+    UPDATE {schema}.ddl SET outcome = 'done'
+    WHERE tag = 'INSERT' AND outcome IS NULL
+    RETURNING (facts ->> 'relation')::oid AS id
+  )
   SELECT {schema}.unpublishable(ARRAY(SELECT id FROM sent EXCEPT SELECT relation FROM {schema}.tasks())) INTO tables;
   PERFORM {schema}.set_task(t, 'RESYNC', 'comparing', '{"was_unpublished": true}') FROM unnest(tables) AS t;
-  PERFORM {schema}.fail_task(id, 'that would discard the changes that were not replicated before the last switchover; copy any that are needed to the publisher')
+  PERFORM {schema}.fail_task(id,
+    'that would discard the changes that were not replicated before the last switchover; '
+    'copy any that are needed to the publisher')
   FROM {schema}.tasks() WHERE relation = ANY (tables);
 END $$;
 
 -- Gives a table the replica identity that it needs in its present state, where the event trigger of identity.rs has not
 -- seen that state.
 CREATE FUNCTION {schema}.renew_identity(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE functions name := (SELECT nspname FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity'
-    WHERE pg_has_role(nspowner, 10, 'USAGE') LIMIT 1);
+DECLARE
+  functions name := (
+    SELECT nspname
+    FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity'
+    WHERE pg_has_role(nspowner, 10, 'USAGE') LIMIT 1
+  );
 BEGIN
   IF functions IS NULL OR {schema}.unpublishable(ARRAY[of_table]) <> '{}' THEN RETURN; END IF;
   EXECUTE format('SELECT %I.give_identity_back($1)', functions) USING of_table;
@@ -108,14 +127,21 @@ DECLARE
   id oid;
   locked text;
 BEGIN
-  PERFORM {schema}.unpublish(t) FROM unnest({schema}.unpublishable(tables)) AS t WHERE {schema}.publication() IS NOT NULL;
+  PERFORM {schema}.unpublish(t) FROM unnest({schema}.unpublishable(tables)) AS t
+  WHERE {schema}.publication() IS NOT NULL;
   FOREACH id IN ARRAY {schema}.unlisted(tables) LOOP
     BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id::regclass);
       CONTINUE WHEN {schema}.track(ARRAY[id]) = '{}';
       PERFORM {schema}.renew_identity(id);
-      PERFORM {schema}.send('CREATE TABLE', {schema}.create_table(id), '{}', jsonb_build_object('object', id::regclass, 'tables', {schema}.names(ARRAY[id]),
-        'outlines', {schema}.outlines(ARRAY[id]), 'definitions', definitions, 'roles', {schema}.privilege_facts(current_user, definitions::text, '[]', '{}') -> 'roles'), NULL)
+      PERFORM {schema}.send('CREATE TABLE', {schema}.create_table(id), '{}',
+        jsonb_build_object(
+          'object', id::regclass,
+          'tables', {schema}.names(ARRAY[id]),
+          'outlines', {schema}.outlines(ARRAY[id]),
+          'definitions', definitions,
+          'roles', {schema}.privilege_facts(current_user, definitions::text, '[]', '{}') -> 'roles'),
+        NULL)
       FROM {schema}.definitions(id) AS definitions;
       PERFORM {schema}.send_rows(id);
     EXCEPTION WHEN lock_not_available OR undefined_table THEN

@@ -3,61 +3,104 @@
 -- For each of the tables: its name, its ancestors and the columns that replication sends.
 CREATE FUNCTION {schema}.outlines(tables oid[]) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT jsonb_agg(jsonb_build_object('name', {schema}.names(ARRAY[c.oid]) -> 0, 'ancestors', {schema}.names({schema}.ancestors(c.oid)),
-      'columns', ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum)))
-    FROM pg_class c WHERE c.oid = ANY (tables) AND (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u')));
+  RETURN (
+    SELECT jsonb_agg(jsonb_build_object(
+      'name', {schema}.names(ARRAY[c.oid]) -> 0,
+      'ancestors', {schema}.names({schema}.ancestors(c.oid)),
+      'columns', ARRAY(
+        SELECT attname FROM pg_attribute
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+        ORDER BY attnum
+      )))
+    FROM pg_class c WHERE c.oid = ANY (tables) AND (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u'))
+  );
 END $$;
 
 CREATE FUNCTION {schema}.ancestors(id oid) RETURNS oid[] LANGUAGE sql STABLE AS $$
-  WITH RECURSIVE above(ancestor) AS (SELECT inhparent FROM pg_inherits WHERE inhrelid = id UNION SELECT inhparent FROM above JOIN pg_inherits ON inhrelid = ancestor)
+  WITH RECURSIVE above(ancestor) AS (
+    SELECT inhparent FROM pg_inherits WHERE inhrelid = id
+    UNION SELECT inhparent FROM above JOIN pg_inherits ON inhrelid = ancestor
+  )
   SELECT ARRAY(SELECT ancestor FROM above)
 $$;
 
--- The outlines of the tables that match `schema.table` or `table`, in which * stands for any text, and of their descendants.
+-- The outlines of the tables that match `schema.table` or `table`, in which * stands for any text, and of
+-- their descendants.
 CREATE FUNCTION {schema}.find_tables(pattern text) RETURNS jsonb LANGUAGE sql STABLE {settings} AS $$
-  SELECT coalesce({schema}.outlines(ARRAY(SELECT unnest({schema}.with_descendants(c.oid))
-    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, replace(regexp_replace(pattern, '[\\%_]', '\\\&', 'g'), '*', '%') AS glob
-    WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname) AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob))), '[]')
+  SELECT coalesce(
+    {schema}.outlines(ARRAY(
+      SELECT unnest({schema}.with_descendants(c.oid))
+      FROM pg_class c
+        JOIN pg_namespace n ON n.oid = c.relnamespace,
+        replace(regexp_replace(pattern, '[\\%_]', '\\\&', 'g'), '*', '%') AS glob
+      WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname)
+        AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob)
+    )),
+    '[]')
 $$;
 
--- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal. The subscriber may lack the object.
+-- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal. The subscriber may lack
+-- the object.
 CREATE FUNCTION {schema}.run_on_both(statement text, facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   EXECUTE statement;
-  PERFORM {schema}.send(split_part(statement, ' ', 1), format('DO %L', format('BEGIN %s; EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL; END', statement)),
+  PERFORM {schema}.send(split_part(statement, ' ', 1),
+    format('DO %L',
+      format('BEGIN %s; EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL; END',
+        statement)),
     '{}', facts || '{"unverified": true}', NULL);
 END $$;
 
 -- Lets the subscription's login read the tables, which it can decode anyway.
 CREATE FUNCTION {schema}.allow_copy(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  login name := (SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
-    WHERE database = current_database() AND starts_with(slot_name, {schema_name}) AND backend_type = 'walsender' LIMIT 1);
+  login name := (
+    SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
+    WHERE database = current_database() AND starts_with(slot_name, {schema_name}) AND backend_type = 'walsender' LIMIT 1
+  );
   one record;
 BEGIN
   IF login IS NULL THEN RAISE object_in_use USING MESSAGE = 'the subscription is not connected'; END IF;
-  IF EXISTS (SELECT FROM pg_class, pg_roles WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)) THEN
-    RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS', quote_ident(login);
+  IF EXISTS (
+    SELECT FROM pg_class, pg_roles
+    WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)
+  ) THEN
+    RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS',
+      quote_ident(login);
   END IF;
-  FOR one IN SELECT 'SELECT ON ' || t::regclass AS privilege, t AS id FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')
-    UNION SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace, relnamespace FROM pg_class WHERE oid = ANY (tables) AND NOT has_schema_privilege(login, relnamespace, 'USAGE')
+  FOR one IN
+    SELECT 'SELECT ON ' || t::regclass AS privilege, t AS id
+    FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')
+    UNION
+    SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace, relnamespace
+    FROM pg_class WHERE oid = ANY (tables) AND NOT has_schema_privilege(login, relnamespace, 'USAGE')
   LOOP
-    PERFORM {schema}.run_on_both(format('GRANT %s TO %I', one.privilege, login), jsonb_build_object('for_copy', to_jsonb(one), 'login', login));
+    PERFORM {schema}.run_on_both(format('GRANT %s TO %I', one.privilege, login),
+      jsonb_build_object('for_copy', to_jsonb(one), 'login', login));
   END LOOP;
 END $$;
 
--- Revokes what `allow_copy` has granted. The cluster that granted it, where `outcome` is NULL, also finds a renamed object.
+-- Revokes what `allow_copy` has granted. The cluster that granted it, where `outcome` is NULL, also finds a
+-- renamed object.
 CREATE FUNCTION {schema}.disallow_copies() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE one record;
 BEGIN
-  FOR one IN SELECT d.id, d.facts ->> 'login' AS login, coalesce(CASE WHEN d.outcome IS NOT NULL THEN NULL
-        WHEN g.privilege ^@ 'SELECT' THEN (SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid = g.id)
-        ELSE (SELECT 'USAGE ON SCHEMA ' || oid::regnamespace FROM pg_namespace WHERE oid = g.id) END, g.privilege) AS privilege
-      FROM {schema}.ddl d, jsonb_to_record(d.facts -> 'for_copy') AS g(privilege text, id oid)
-      WHERE d.tag = 'GRANT' AND d.facts ? 'for_copy' AND d.id NOT IN (SELECT (facts ->> 'revoked')::uuid FROM {schema}.ddl WHERE tag = 'REVOKE' AND facts ? 'revoked')
+  FOR one IN
+    SELECT d.id, d.facts ->> 'login' AS login,
+      coalesce(
+        CASE
+          WHEN d.outcome IS NOT NULL THEN NULL
+          WHEN g.privilege ^@ 'SELECT' THEN (SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid = g.id)
+          ELSE (SELECT 'USAGE ON SCHEMA ' || oid::regnamespace FROM pg_namespace WHERE oid = g.id)
+        END,
+        g.privilege) AS privilege
+    FROM {schema}.ddl d, jsonb_to_record(d.facts -> 'for_copy') AS g(privilege text, id oid)
+    WHERE d.tag = 'GRANT' AND d.facts ? 'for_copy'
+      AND d.id NOT IN (SELECT (facts ->> 'revoked')::uuid FROM {schema}.ddl WHERE tag = 'REVOKE' AND facts ? 'revoked')
   LOOP
     BEGIN
-      PERFORM {schema}.run_on_both(format('REVOKE %s FROM %I', one.privilege, one.login), jsonb_build_object('revoked', one.id));
+      PERFORM {schema}.run_on_both(format('REVOKE %s FROM %I', one.privilege, one.login),
+        jsonb_build_object('revoked', one.id));
     EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN
       -- The object or the login was dropped.
       NULL;
@@ -72,7 +115,8 @@ CREATE FUNCTION {schema}.drop_sync_slots(pattern text) RETURNS void LANGUAGE sql
 $$;
 
 -- Sends the definition of `request`'s table, or why there is none, at this point of the stream.
-CREATE FUNCTION {schema}.send_definition(request jsonb) RETURNS void LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET lock_timeout = '200ms' AS $$
+CREATE FUNCTION {schema}.send_definition(request jsonb)
+RETURNS void LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET lock_timeout = '200ms' AS $$
 DECLARE
   root oid;
   family oid[];
@@ -86,14 +130,18 @@ BEGIN
   BEGIN
     root := (SELECT oid FROM pg_class WHERE oid = {schema}.relation(request -> 'name') AND relkind IN ('r', 'p')
       AND {schema}.is_replicated(relnamespace::regnamespace::text));
-    IF root IS NULL THEN RAISE 'the publisher has no such table; on the subscriber, save its rows and then drop it'; END IF;
+    IF root IS NULL THEN
+      RAISE 'the publisher has no such table; on the subscriber, save its rows and then drop it';
+    END IF;
     EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', root::regclass);
     family := {schema}.logged({schema}.with_descendants(root));
     IF request ->> 'step' = 'stale' THEN
       -- The apply worker notices that a table is no longer ready only when the publisher describes it again.
       PERFORM {schema}.allow_copy(family) WHERE request -> 'seeding' IS DISTINCT FROM 'true';
       PERFORM {schema}.invalidate(family);
-      large := {schema}.names(ARRAY(SELECT t FROM unnest(family) AS t WHERE pg_table_size(t) >= {schema}.min_load_bytes()));
+      large := {schema}.names(ARRAY(
+        SELECT t FROM unnest(family) AS t WHERE pg_table_size(t) >= {schema}.min_load_bytes()
+      ));
     ELSIF request -> 'last' = 'true' THEN
       PERFORM {schema}.disallow_copies();
     END IF;
@@ -101,22 +149,36 @@ BEGIN
   EXCEPTION WHEN raise_exception THEN
     problem := SQLERRM;
   END;
-  PERFORM {schema}.send('DEFINITION', NULL, '{}', jsonb_build_object('request', request, 'definitions', definitions, 'refusal', problem, 'large', large,
-    'keywords', ARRAY(SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')
-      INTERSECT (SELECT attname::text FROM pg_attribute WHERE attrelid = ANY (family) UNION SELECT request #>> '{name,0}')),
-    'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'), NULL);
+  PERFORM {schema}.send('DEFINITION', NULL, '{}',
+    jsonb_build_object(
+      'request', request,
+      'definitions', definitions,
+      'refusal', problem,
+      'large', large,
+      'keywords', ARRAY(
+        SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')
+        INTERSECT
+        (SELECT attname::text FROM pg_attribute WHERE attrelid = ANY (family) UNION SELECT request #>> '{name,0}')
+      ),
+      'roles', {schema}.privilege_facts(current_user, coalesce(definitions::text, ''), '[]', '{}') -> 'roles'),
+    NULL);
   -- Materialized views that the subscriber had to create again.
-  FOREACH matview IN ARRAY ARRAY(SELECT c.oid FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')
-    WHERE request ->> 'step' = 'copying' AND c.relispopulated AND d -> 'name' IN (SELECT jsonb_array_elements(nullif(request -> 'unpopulated', 'null'))))
-  LOOP
+  FOREACH matview IN ARRAY ARRAY(
+    SELECT c.oid FROM jsonb_array_elements(definitions) AS d JOIN pg_class c ON c.oid = {schema}.relation(d -> 'name')
+    WHERE request ->> 'step' = 'copying' AND c.relispopulated
+      AND d -> 'name' IN (SELECT jsonb_array_elements(nullif(request -> 'unpopulated', 'null')))
+  ) LOOP
     PERFORM {schema}.lock_against_ddl(matview), {schema}.send_rows(matview);
   END LOOP;
 END $$;
 
 -- The table synchronization slots of the operation's subscribers. Users' subscriptions have similar ones.
 CREATE FUNCTION {schema}.sync_slots() RETURNS TABLE (slot_name name, active_pid int) LANGUAGE sql {settings} AS $$
-  SELECT slot_name, active_pid FROM pg_replication_slots WHERE database = current_database() AND slot_name ~ '^pg_\d+_sync_\d+_\d+$'
-    AND slot_name LIKE ANY (SELECT facts #>> '{request,slots}' FROM {schema}.ddl WHERE tag = 'DEFINITION' AND outcome IS NULL)
+  SELECT slot_name, active_pid FROM pg_replication_slots
+  WHERE database = current_database() AND slot_name ~ '^pg_\d+_sync_\d+_\d+$'
+    AND slot_name LIKE ANY (
+      SELECT facts #>> '{request,slots}' FROM {schema}.ddl WHERE tag = 'DEFINITION' AND outcome IS NULL
+    )
 $$;
 
 -- Removes what unfinished resynchronizations have left outside this schema, before it is dropped.

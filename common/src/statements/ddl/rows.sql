@@ -1,4 +1,5 @@
--- Sends the contents of a table or materialized view, where replaying a statement would not provably give the same rows.
+-- Sends the contents of a table or materialized view, where replaying a statement would not provably give the
+-- same rows.
 
 -- Takes SHARE UPDATE EXCLUSIVE, which also keeps VACUUM away. LOCK TABLE refuses materialized views.
 CREATE FUNCTION {schema}.lock_against_ddl(relation oid) RETURNS void LANGUAGE plpgsql AS $$
@@ -10,7 +11,11 @@ END $$;
 CREATE FUNCTION {schema}.send_rows(relation oid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   name jsonb := {schema}.names(ARRAY[relation]) -> 0;
-  columns text[] := ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum);
+  columns text[] := ARRAY(
+    SELECT attname FROM pg_attribute
+    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    ORDER BY attnum
+  );
   source refcursor := {schema}.open_rows(relation, format('SELECT format(''%%s'', ROW(%s)) FROM ONLY %s t',
     (SELECT string_agg('t.' || quote_ident(c), ', ') FROM unnest(columns) AS c), relation::regclass));
   one text;
@@ -35,21 +40,26 @@ BEGIN
   DELETE FROM {schema}.state WHERE pid = 0 AND key = 'unpublished ' || relation;
 END $$;
 
-CREATE FUNCTION {schema}.send_batch(name jsonb, columns text[], batch text[]) RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
+CREATE FUNCTION {schema}.send_batch(name jsonb, columns text[], batch text[])
+RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
 DECLARE sent uuid;
 BEGIN
-  INSERT INTO {schema}.copied (of_schema, of_table, columns, present) VALUES (name ->> 0, name ->> 1, columns, batch) RETURNING id INTO sent;
+  INSERT INTO {schema}.copied (of_schema, of_table, columns, present)
+  VALUES (name ->> 0, name ->> 1, columns, batch)
+  RETURNING id INTO sent;
   DELETE FROM {schema}.copied WHERE id = sent;
 END $$;
 
--- Inserts the rows as the table's owner, whose functions its domains and indexes may call. They go through a view of the
--- superuser, so the owner needs no privilege on the table or its schema.
-CREATE FUNCTION {schema}.receive_rows() RETURNS trigger LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET client_min_messages = error AS $$
+-- Inserts the rows as the table's owner, whose functions its domains and indexes may call. They go through a view of
+-- the superuser, so the owner needs no privilege on the table or its schema.
+CREATE FUNCTION {schema}.receive_rows()
+RETURNS trigger LANGUAGE plpgsql {settings} SET pgleap.local = 'internal' SET client_min_messages = error AS $$
 DECLARE
   relation oid := {schema}.relation(jsonb_build_array(NEW.of_schema, NEW.of_table));
   owner name := (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = relation);
   keep_readers boolean := current_setting('pgleap.keep_readers', true) IS NOT DISTINCT FROM 'on';
-  path jsonb := jsonb_build_object('search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public'));
+  path jsonb := jsonb_build_object(
+    'search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public'));
   saved jsonb;
 BEGIN
   IF relation IS NULL OR {schema}.is_stale(relation) THEN
@@ -58,24 +68,38 @@ BEGIN
   ELSIF NEW.columns IS NOT NULL THEN
     saved := {schema}.empty_without_checks(relation, keep_readers);
     PERFORM {schema}.remember('checks', saved), {schema}.open_sandbox(owner);
-    EXECUTE format('CREATE TEMPORARY VIEW pgleap_rows AS SELECT %s FROM %s; GRANT INSERT, DELETE ON pg_temp.pgleap_rows TO %I',
+    EXECUTE format(
+      'CREATE TEMPORARY VIEW pgleap_rows AS SELECT %s FROM %s; GRANT INSERT, DELETE ON pg_temp.pgleap_rows TO %I',
       (SELECT string_agg(quote_ident(c), ', ') FROM unnest(NEW.columns) AS c), relation::regclass, owner);
     IF keep_readers THEN PERFORM {schema}.run_as(owner, 'DELETE FROM pg_temp.pgleap_rows', path); END IF;
   ELSIF NEW.present IS NOT NULL THEN
     BEGIN
-      PERFORM {schema}.run_as(owner, 'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])', path, NEW.present::text);
+      PERFORM {schema}.run_as(owner,
+        'INSERT INTO pg_temp.pgleap_rows OVERRIDING SYSTEM VALUE SELECT * FROM unnest($1::pg_temp.pgleap_rows[])', path,
+        NEW.present::text);
     EXCEPTION WHEN OTHERS THEN
       saved := {schema}.recall('checks');
-      IF {schema}.is_transient(SQLSTATE) OR saved ->> 0 <> 'r' OR {schema}.logged(ARRAY[relation]) = '{}' OR NOT ({schema}.resyncs_automatically() OR {schema}.is_seeding()) THEN RAISE; END IF;
-      RAISE LOG 'pgleap: the rows of % could not be inserted, so the table is resynchronized: %', relation::regclass, SQLERRM;
+      IF {schema}.is_transient(SQLSTATE)
+        OR saved ->> 0 <> 'r'
+        OR {schema}.logged(ARRAY[relation]) = '{}'
+        OR NOT ({schema}.resyncs_automatically() OR {schema}.is_seeding())
+      THEN
+        RAISE;
+      END IF;
+      RAISE LOG 'pgleap: the rows of % could not be inserted, so the table is resynchronized: %', relation::regclass,
+        SQLERRM;
       DROP VIEW pg_temp.pgleap_rows;
       PERFORM {schema}.restore_checks(relation, saved), {schema}.make_stale(relation);
     END;
   ELSE
     DROP VIEW pg_temp.pgleap_rows;
     PERFORM {schema}.restore_checks(relation, {schema}.recall('checks'));
-    UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND CASE WHEN facts -> 'needs_rows' = 'true'
-      THEN to_regclass(facts ->> 'object') = relation ELSE tag = 'INSERT' AND settings ->> 'table' = relation::regclass::text END;
+    UPDATE {schema}.ddl SET outcome = 'done'
+    WHERE outcome <> 'done'
+      AND CASE
+        WHEN facts -> 'needs_rows' = 'true' THEN to_regclass(facts ->> 'object') = relation
+        ELSE tag = 'INSERT' AND settings ->> 'table' = relation::regclass::text
+      END;
   END IF;
   NEW.present := NULL;
   RETURN NEW;

@@ -1,9 +1,9 @@
 -- Runs a statement on the subscriber as another role, so that no user's code ever runs as superuser.
 --
--- SET ROLE can be reset. A SECURITY DEFINER function can leave a holdable cursor or a deferred trigger behind, which runs
--- at commit. PostgreSQL forbids all of that only in a security-restricted operation, and also reverts settings after it.
--- ANALYZE evaluates an index predicate in one, as the table's owner. So the sandbox is a temporary table of the role with
--- one row and a partial index, whose predicate executes the statement.
+-- SET ROLE can be reset. A SECURITY DEFINER function can leave a holdable cursor or a deferred trigger behind, which
+-- runs at commit. PostgreSQL forbids all of that only in a security-restricted operation, and also reverts settings
+-- after it. ANALYZE evaluates an index predicate in one, as the table's owner. So the sandbox is a temporary table of
+-- the role with one row and a partial index, whose predicate executes the statement.
 
 CREATE FUNCTION {schema}.close_sandbox() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -13,7 +13,9 @@ END $$;
 -- Statements of one role in one transaction share the sandbox, because each new one takes locks until commit.
 CREATE FUNCTION {schema}.open_sandbox(role name) RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' AS $$
 BEGIN
-  IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role THEN RETURN; END IF;
+  IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role THEN
+    RETURN;
+  END IF;
   PERFORM {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
   CREATE TEMPORARY TABLE pgleap_sandbox (one int) WITH (autovacuum_enabled = off) ON COMMIT DROP;
   ALTER TABLE pg_temp.pgleap_sandbox ALTER one SET STATISTICS 0;
@@ -24,7 +26,9 @@ BEGIN
     batch text := current_setting('pgleap.batch', true);
   BEGIN
     IF statement = '' THEN RETURN false; END IF;
-    PERFORM set_config(key, value, true) FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb) WHERE current_setting(key, true) <> value;
+    PERFORM set_config(key, value, true)
+    FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb)
+    WHERE current_setting(key, true) <> value;
     EXECUTE statement USING batch;
     RETURN false;
   END $body$;
@@ -39,10 +43,12 @@ BEGIN
 END $$;
 
 -- `batch` is the statement's parameter, as text.
-CREATE FUNCTION {schema}.run_as(role name, statement text, settings jsonb, batch text DEFAULT '') RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION {schema}.run_as(role name, statement text, settings jsonb, batch text DEFAULT '')
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM {schema}.open_sandbox(role);
-  PERFORM set_config('pgleap.statement', statement, true), set_config('pgleap.settings', settings::text, true), set_config('pgleap.batch', batch, true);
+  PERFORM set_config('pgleap.statement', statement, true), set_config('pgleap.settings', settings::text, true),
+    set_config('pgleap.batch', batch, true);
   ANALYZE pg_temp.pgleap_sandbox;
   PERFORM set_config('pgleap.statement', '', true), set_config('pgleap.batch', '', true);
   -- Temporary tables are forbidden in there, but a temporary type could hide another one from later statements.
@@ -56,7 +62,8 @@ END $$;
 CREATE FUNCTION {schema}.run_unrestricted(role name, statement text, settings jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   -- Nothing is looked up by name while the publisher's search_path is in effect.
-  names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value) || 'role'::text;
+  names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value)
+    || 'role'::text;
   wanted text[] := ARRAY(SELECT coalesce(settings ->> name, role) FROM unnest(names) AS name);
   previous text[] := ARRAY(SELECT current_setting(name) FROM unnest(names) AS name);
   total int := cardinality(names);
@@ -67,8 +74,8 @@ BEGIN
   FOR at IN REVERSE total..1 LOOP PERFORM pg_catalog.set_config(names[at], previous[at], true); END LOOP;
 END $$;
 
--- The agents replicate roles, so a role may have other privileges here than it had when it ran the statement. This grants
--- the missing ones, and returns the statements that revoke them again. No other transaction ever sees them.
+-- The agents replicate roles, so a role may have other privileges here than it had when it ran the statement. This
+-- grants the missing ones, and returns the statements that revoke them again. No other transaction ever sees them.
 CREATE FUNCTION {schema}.lend_privileges(role name, facts jsonb) RETURNS text[] LANGUAGE plpgsql AS $$
 DECLARE
   has_options boolean := current_setting('server_version_num')::int >= 160000;
@@ -83,7 +90,8 @@ BEGIN
     PERFORM {schema}.have_role(one.name);
     CONTINUE WHEN pg_has_role(role, one.name::name, 'MEMBER')
       OR NOT one.inherits AND NOT has_options AND (SELECT rolinherit FROM pg_roles WHERE rolname = role);
-    EXECUTE format('GRANT %I TO %I', one.name, role) || CASE WHEN has_options THEN ' WITH INHERIT ' || one.inherits ELSE '' END;
+    EXECUTE format('GRANT %I TO %I', one.name, role)
+      || CASE WHEN has_options THEN ' WITH INHERIT ' || one.inherits ELSE '' END;
     revoke := revoke || format('REVOKE %I FROM %I', one.name, role);
   END LOOP;
   IF facts -> 'may_create' = 'true' AND NOT has_database_privilege(role, current_database(), 'CREATE') THEN
@@ -96,7 +104,11 @@ END $$;
 -- A statement may name a role before the agent has created or renamed it. Roles that are older than the operation have
 -- the same OID on both clusters. Any other role gets a placeholder, which the agent completes.
 CREATE FUNCTION {schema}.have_role(role text, id oid DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE former name := (SELECT rolname FROM pg_authid WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND NOT starts_with(rolname, {schema_name}));
+DECLARE
+  former name := (
+    SELECT rolname FROM pg_authid
+    WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND NOT starts_with(rolname, {schema_name})
+  );
 BEGIN
   IF EXISTS (SELECT FROM pg_authid WHERE rolname = role::name) THEN RETURN; END IF;
   BEGIN

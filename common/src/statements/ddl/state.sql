@@ -1,15 +1,19 @@
 -- What the triggers remember between two events. Configuration parameters would be cheaper, but any user can set them.
 
 -- Rows are only added, because a transaction with thousands of statements would keep passing its own dead rows.
--- The plans are made while the table is empty, so they must not be sequential scans. Process 0 stands for the whole database.
+-- The plans are made while the table is empty, so they must not be sequential scans. Process 0 stands for the
+-- whole database.
 CREATE FUNCTION {schema}.remember(of_key text, new_value jsonb, of_pid int DEFAULT pg_backend_pid()) RETURNS void
 LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   INSERT INTO {schema}.state (pid, key, seq, value)
-  VALUES (of_pid, of_key, coalesce((SELECT seq + 1 FROM {schema}.state WHERE pid = of_pid AND key = of_key ORDER BY seq DESC LIMIT 1), 1), new_value);
+  VALUES (of_pid, of_key,
+    coalesce((SELECT seq + 1 FROM {schema}.state WHERE pid = of_pid AND key = of_key ORDER BY seq DESC LIMIT 1), 1),
+    new_value);
 END $$;
 
-CREATE FUNCTION {schema}.recall(of_key text, of_pid int DEFAULT pg_backend_pid()) RETURNS jsonb LANGUAGE plpgsql SET enable_seqscan = off AS $$
+CREATE FUNCTION {schema}.recall(of_key text, of_pid int DEFAULT pg_backend_pid())
+RETURNS jsonb LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   RETURN (SELECT value FROM {schema}.state WHERE pid = of_pid AND key = of_key ORDER BY seq DESC LIMIT 1);
 END $$;
@@ -34,11 +38,15 @@ $$;
 
 CREATE FUNCTION {schema}.names(relations oid[]) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN (SELECT jsonb_agg(to_jsonb((pg_identify_object_as_address('pg_class'::regclass, id, 0)).object_names)) FROM unnest(relations) AS id);
+  RETURN (
+    SELECT jsonb_agg(to_jsonb((pg_identify_object_as_address('pg_class'::regclass, id, 0)).object_names))
+    FROM unnest(relations) AS id
+  );
 END $$;
 
 -- See privileges.sql.
 CREATE FUNCTION {schema}.refuse_write() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-  RAISE insufficient_privilege USING MESSAGE = format('pgleap: only a superuser may change table %I.%I', TG_TABLE_SCHEMA, TG_TABLE_NAME);
+  RAISE insufficient_privilege USING
+    MESSAGE = format('pgleap: only a superuser may change table %I.%I', TG_TABLE_SCHEMA, TG_TABLE_NAME);
 END $$;

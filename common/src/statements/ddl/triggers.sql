@@ -1,17 +1,26 @@
 -- A trigger that replicated DDL sets to ENABLE ALWAYS or ENABLE REPLICA must not fire for replicated rows, because what
--- it wrote on the publisher is replicated too. While a cluster subscribes, such a trigger is muted: it is an ordinary or
--- a disabled trigger, which is the same for ordinary sessions.
+-- it wrote on the publisher is replicated too. While a cluster subscribes, such a trigger is muted: it is an ordinary
+-- or a disabled trigger, which is the same for ordinary sessions.
 --
 -- Its real mode is kept in pg_seclabel. That row is dropped with the trigger, and is neither dumped nor replicated.
 
 -- The same for the triggers that the present statement has changed, on these relations or their partitions.
-CREATE FUNCTION {schema}.note_changed_triggers(relations oid[], span bigint[], is_replicated boolean) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE roots oid[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger t WHERE tgrelid = ANY (relations) AND {schema}.is_written(xmin, cmin, span)
-  AND (tgenabled IN ('A', 'R') OR EXISTS (SELECT FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid)));
+CREATE FUNCTION {schema}.note_changed_triggers(relations oid[], span bigint[], is_replicated boolean)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  roots oid[] := ARRAY(
+    SELECT DISTINCT tgrelid FROM pg_trigger t
+    WHERE tgrelid = ANY (relations) AND {schema}.is_written(xmin, cmin, span)
+      AND (tgenabled IN ('A', 'R') OR EXISTS (SELECT FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid))
+  );
 BEGIN
   IF roots = '{}' THEN RETURN; END IF;
-  PERFORM {schema}.note_triggers(ARRAY(SELECT t.oid FROM unnest(roots) AS root JOIN pg_trigger t ON tgrelid = ANY ({schema}.with_descendants(root))
-    WHERE {schema}.is_written(t.xmin, t.cmin, span)), is_replicated);
+  PERFORM {schema}.note_triggers(
+    ARRAY(
+      SELECT t.oid FROM unnest(roots) AS root JOIN pg_trigger t ON tgrelid = ANY ({schema}.with_descendants(root))
+      WHERE {schema}.is_written(t.xmin, t.cmin, span)
+    ),
+    is_replicated);
 END $$;
 
 CREATE FUNCTION {schema}.set_muted(is_muted boolean) RETURNS void LANGUAGE plpgsql AS $$

@@ -1,6 +1,8 @@
 -- What differs between major versions. These functions are installed once, and run on both clusters.
 
-CREATE FUNCTION {schema}.major() RETURNS int LANGUAGE sql STABLE AS $$ SELECT current_setting('server_version_num')::int / 10000 $$;
+CREATE FUNCTION {schema}.major() RETURNS int LANGUAGE sql STABLE AS $$
+  SELECT current_setting('server_version_num')::int / 10000
+$$;
 
 -- The columns whose NOT NULL constraint is NOT VALID, which version 18 allows. They may contain nulls.
 CREATE FUNCTION {schema}.unvalidated_not_null(relation oid) RETURNS int2[] LANGUAGE plpgsql STABLE AS $$
@@ -8,7 +10,8 @@ BEGIN
   RETURN ARRAY(SELECT conkey[1] FROM pg_constraint WHERE conrelid = relation AND contype = 'n' AND NOT convalidated);
 END $$;
 
--- Whether two texts differ only in how they print floating-point numbers: 0.1 is 0.100000001 or 0.100000000000000006 in version 11.
+-- Whether two texts differ only in how they print floating-point numbers: 0.1 is 0.100000001 or 0.100000000000000006 in
+-- version 11.
 CREATE FUNCTION {schema}.has_equal_floats(one text, other text) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE number constant text := '\d+(?:\.\d+)?(?:e[-+]\d+)?';
 BEGIN
