@@ -68,8 +68,10 @@ impl Finish {
                 .iter()
                 .flat_map(|operation| &operation.steps)
                 .any(|step| step.id.starts_with("seed.borrow_member"));
-            let stop = if self.remove_old || converts {
+            let stop = if self.remove_old {
                 " until its servers are stopped and THEIR DATA IS DELETED"
+            } else if converts {
+                "; where new nodes replace its members, these are stopped and THEIR DATA IS DELETED"
             } else if self.decommission || self.take_port {
                 ", and its servers are stopped"
             } else {

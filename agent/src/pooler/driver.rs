@@ -229,7 +229,7 @@ pub trait Driver: Send + std::fmt::Debug {
 
     /// Makes the last preparations for a pause of these entries, which may last for `hold`. Clients notice
     /// nothing.
-    async fn prepare_pause(&mut self, _aliases: &[String], _hold: Duration) -> Result<()> {
+    async fn prepare_pause(&mut self, _: &Ends, _aliases: &[String], _hold: Duration) -> Result<()> {
         Ok(())
     }
 

@@ -294,7 +294,7 @@ impl Poolers {
             *lease = Some(new_lease.clone());
             poolers.watch(key.clone(), new_lease, Duration::from_millis(request.hold_ms));
             let limit = Duration::from_millis(request.acquire_ms);
-            ready.driver.prepare_pause(&aliases, Duration::from_millis(request.hold_ms)).await?;
+            ready.driver.prepare_pause(&ends, &aliases, Duration::from_millis(request.hold_ms)).await?;
             // Clients wait from here on, and not earlier.
             let begun = Instant::now();
             let waited = waited.insert(Waited::since(token.attempt, begun));

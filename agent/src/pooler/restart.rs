@@ -52,7 +52,7 @@ impl Neighbors<'_> {
                 deadline: jiff::Timestamp::now() + UNSTARTED_TIMEOUT,
             };
             records::save(&cx.config.state_dir, &cx.operation, &pooler.name, &paused)?;
-            driver.prepare_pause(&paused.aliases, RESTART_HOLD).await?;
+            driver.prepare_pause(ends, &paused.aliases, RESTART_HOLD).await?;
             match driver.pause(ends, &paused.aliases, ACQUIRE_TIMEOUT).await? {
                 Pause::Acquired => Ok(()),
                 Pause::Busy { reason, .. } => Err(StepError::unspecified(reason)),

@@ -172,6 +172,12 @@ pub fn remove(cx: &Context, node: &Node) -> Result<()> {
         return Ok(());
     }
     let directory = directory(node);
+    // Patroni has renamed the file, and written one that includes it.
+    let base = directory.join("postgresql.base.conf");
+    if base.exists() && is_free(cx, &base)? {
+        crate::host::durable::rename(&base, node.config_file.as_ref())
+            .with_context(|| format!("could not rename \"{}\"", base.display()))?;
+    }
     let rules = RULES.into_iter().map(|(_, name)| directory.join(name));
     let files = std::iter::once(PathBuf::from(&node.config_file)).chain(rules).chain(debian_start(node));
     for file in files {

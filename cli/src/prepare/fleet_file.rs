@@ -244,10 +244,10 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
         );
     }
     if all.iter().any(|one| one.rules != first.rules) {
-        notes.insert("warning: the members have different rules in pg_hba.conf, but all new nodes get those of the leader");
+        notes.insert("warning: the members have different rules in pg_hba.conf, but all new nodes get those of one member");
     }
     if all.iter().any(|one| one.settings != first.settings) {
-        notes.insert("warning: the members have different settings outside Patroni, but all new nodes get those of the leader; move them to Patroni's files");
+        notes.insert("warning: the members have different settings outside Patroni, but all new nodes get those of one member; move them to Patroni's files");
     }
     let text = toml::to_string(&file).with_context(context)?;
     let cluster = parse_new(&text, "the generated fleet file").with_context(context)?.clusters.remove(0);
@@ -262,8 +262,14 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
             node.host, input.to, node.port, node.data_dir, node.rest
         )
     });
-    if cluster.borrows() && cluster.new.nodes.len() + 1 == cluster.old.nodes.len() {
-        notes.insert("warning: no replica stays in the old cluster, so a load balancer finds none for readers until \"finish\"");
+    if cluster.borrows()
+        && cluster.new.nodes.len() + 1 == cluster.old.nodes.len()
+        && !input.accepts_no_replica
+    {
+        return Err(refusal(
+            "no replica would stay in the old cluster, so a load balancer would find none for readers until \"finish\"",
+            "Leave one there. Or send the readers to the primary, and add -e prepare_accept_no_replica=true.",
+        ));
     }
     let summary = Vec::from_iter(nodes.chain(notes.into_iter().map(str::to_owned)));
     Ok(json!({"cluster": cluster.name, "fleet": text, "summary": summary}))
@@ -322,8 +328,11 @@ mod tests {
     fn only_replicas_are_borrowed_and_new_hosts_replace_no_member() {
         let fleet = |way, chosen| {
             let members = [1, 2].map(|own| Description { is_chosen: own == chosen, ..described(own) }).into();
-            plan(&Input { to: 18, way, members, ..Input::default() }, Timestamp::UNIX_EPOCH)
-                .map(|planned| planned["fleet"].to_string())
+            plan(
+                &Input { to: 18, way, members, accepts_no_replica: true, ..Input::default() },
+                Timestamp::UNIX_EPOCH,
+            )
+            .map(|planned| planned["fleet"].to_string())
         };
         for (way, chosen, replaces) in
             [(Way::Borrow, 0, true), (Way::Borrow, 1, true), (Way::NewHosts, 1, false)]

@@ -67,6 +67,7 @@ struct Input {
     way: Way,
     /// The operator has named this member to be borrowed.
     is_chosen: bool,
+    accepts_no_replica: bool,
     replace: BTreeMap<String, String>,
     members: Vec<fleet_file::Description>,
     fleet: String,

@@ -10,6 +10,8 @@ use pgleap_tests::hosts::{STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Below PgBouncer's `client_login_timeout`.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(50);
 const OLD: &str = "patronictl";
 const NEW: &str = "patronictl -c /etc/pgleap/new/patroni.yml";
 
@@ -311,7 +313,20 @@ impl Journey<'_> {
 
     async fn without_failures(&self, line: &str, major: i32) -> Result<()> {
         let failed = self.load.failed();
-        println!("{}", self.command(line, major).await?);
+        let is_done = std::cell::Cell::new(line.contains("finish"));
+        // One of them is in progress during the pause of a switchover.
+        let logins = async {
+            loop {
+                let login = async { connect(&self.fleet.config(false)).await.map(drop) };
+                tokio::time::timeout(LOGIN_TIMEOUT, login).await.context("a login hangs")??;
+                if is_done.get() {
+                    return Ok(());
+                }
+                tokio::time::sleep(PROBE_INTERVAL / 20).await;
+            }
+        };
+        let command = async { self.command(line, major).await.inspect(|_| is_done.set(true)) };
+        println!("{}", tokio::try_join!(command, logins)?.0);
         ensure!(self.load.failed() == failed, "transactions failed during {line}");
         Ok(())
     }

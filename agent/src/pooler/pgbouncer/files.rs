@@ -146,6 +146,24 @@ impl Files {
         Ok(changed)
     }
 
+    /// Applies [`Rule::with_auth_user`], and returns the changed files.
+    pub fn set_auth_user(
+        &self,
+        config: &AgentConfig,
+        rule: Rule<'_>,
+        is_remote: bool,
+    ) -> Result<Vec<PathBuf>> {
+        let mut changed = Vec::new();
+        for file in &self.files {
+            let Some(text) = rule.with_auth_user(&file.text, &file.entries, is_remote) else { continue };
+            config.confine(&file.path.to_string_lossy())?;
+            durable::rewrite(&file.path, text.as_bytes())
+                .with_context(|| format!("could not replace file \"{}\"", file.path.display()))?;
+            changed.push(file.path.clone());
+        }
+        Ok(changed)
+    }
+
     /// The entries of the files that change, each with the connection string that it has afterwards.
     pub fn moved_entries(&self, beside: BackupNames<'_>, rule: Rule<'_>) -> Vec<(String, String)> {
         let of_file = |(file, text): (&ConfigFile, String)| {

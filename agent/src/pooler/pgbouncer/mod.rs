@@ -405,7 +405,16 @@ impl Driver for PgBouncerDriver {
         self.time_out_idle_servers(aliases).await
     }
 
-    async fn prepare_pause(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
+    async fn prepare_pause(&mut self, ends: &Ends, aliases: &[String], hold: Duration) -> Result<()> {
+        // A client that logs in during the pause waits in the pool of the present `auth_user`, which must work on the target.
+        let (from, to) = self.places(ends);
+        let rule = self.rule(&from, &to);
+        if !rule.remote_auth_user.is_empty()
+            && to.socket_dir.is_none()
+            && !self.files()?.set_auth_user(&self.config, rule, true)?.is_empty()
+        {
+            self.reload().await?;
+        }
         self.quiesce_logins(aliases, hold).await
     }
 
@@ -465,7 +474,11 @@ impl Driver for PgBouncerDriver {
             Err(_) if is_down(&self.definition).await => Ok(()),
             ended => ended,
         };
-        let changed = files.point(&self.config, self.beside(), self.rule(&from, &to))?;
+        let mut changed = files.point(&self.config, self.beside(), self.rule(&from, &to))?;
+        if changed.is_empty() && to.socket_dir.is_some() {
+            // The switchover was aborted.
+            changed = files.set_auth_user(&self.config, self.rule(&to, &to), false)?;
+        }
         // Requires that these pools were killed: a retry finds them only until the process has read the file.
         let mut done = match ended {
             Ok(()) => self.reload_and_resume(ends, &files, !changed.is_empty(), paused).await,

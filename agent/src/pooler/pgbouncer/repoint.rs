@@ -46,10 +46,26 @@ impl Rule<'_> {
             .then_some(socket_dir)
     }
 
+    fn remote_option(&self) -> Option<String> {
+        (!self.remote_auth_user.is_empty())
+            .then(|| format!(" auth_user={}", quoted(self.remote_auth_user, true)))
+    }
+
+    /// Gives the entries that would be moved the remote `auth_user`, or their own again. `None`: they have it already.
+    pub fn with_auth_user(&self, text: &str, entries: &[Entry], is_remote: bool) -> Option<String> {
+        let option = self.remote_option()?;
+        let mut changed = text.to_owned();
+        for entry in entries.iter().rev().filter(|entry| self.moves(text, entry)) {
+            let value = text.get(entry.value.clone())?;
+            let own = value.strip_suffix(&option).unwrap_or(value);
+            changed.replace_range(entry.value.clone(), &[own, if is_remote { &option } else { "" }].concat());
+        }
+        (changed != text).then_some(changed)
+    }
+
     /// Returns the text with these entries moved, or `None` if no entry has to be moved.
     pub fn apply(&self, text: &str, entries: &[Entry]) -> Option<String> {
-        let remote = (!self.remote_auth_user.is_empty())
-            .then(|| format!(" auth_user={}", quoted(self.remote_auth_user, true)));
+        let remote = self.remote_option();
         let mut moved = String::with_capacity(text.len() + 64);
         let mut copied = 0;
         for entry in entries.iter().filter(|entry| self.moves(text, entry)) {
@@ -127,6 +143,17 @@ mod tests {
         let excluded = excluded.iter().map(ToString::to_string).collect();
         Rule { from, to, excluded: &excluded, own_socket_dir: "/run/own", home: None, remote_auth_user: "" }
             .apply(text, &entries(text))
+    }
+
+    #[test]
+    fn remote_auth_user_of_a_pause_leaves_no_trace() {
+        let (from, to, excluded) = (&place("10.0.0.1", 5432), &place("10.0.0.2", 5433), &BTreeSet::new());
+        let rule = Rule { from, to, excluded, own_socket_dir: "", home: None, remote_auth_user: "r" };
+        let text = "[databases]\na = host=10.0.0.1\nb = host=10.0.0.9\n";
+        let paused = rule.with_auth_user(text, &entries(text), true).unwrap();
+        assert_eq!(paused, text.replace(".1\n", ".1 auth_user='r'\n"));
+        assert_eq!(rule.with_auth_user(&paused, &entries(&paused), false).unwrap(), text);
+        assert_eq!(rule.apply(&paused, &entries(&paused)), rule.apply(text, &entries(text)));
     }
 
     #[test]

@@ -261,7 +261,7 @@ impl Driver for PgCatDriver {
         self.own.pools_at(&self.own.load()?.text, &self.own.place(&ends.from))
     }
 
-    async fn prepare_pause(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
+    async fn prepare_pause(&mut self, _: &Ends, aliases: &[String], hold: Duration) -> Result<()> {
         let file = self.own.load()?;
         let (gate, from) = self.armed.as_ref().ok_or_else(|| self.own.refuse("it is not prepared"))?;
         let text = at_gate(&file.text, from, aliases, gate.port(), hold + TIMEOUT_MARGIN);

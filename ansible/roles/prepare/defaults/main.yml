@@ -10,3 +10,4 @@ prepare_packages: "{{ lookup('env', 'PWD') }}/target/packages"
 prepare_borrow: ""
 prepare_new_hosts: ""
 prepare_balancers: ""
+prepare_accept_no_replica: false

@@ -21,6 +21,10 @@ argument_specs:
         description: Other hosts, separated by commas, on which confd or consul-template configures HAProxy.
         type: str
         default: ""
+      prepare_accept_no_replica:
+        description: Borrows even the last replica, so that readers have none until `finish`.
+        type: bool
+        default: false
       prepare_accept_warnings:
         description: Whether to start even if `pgleap check` reports warnings.
         type: bool

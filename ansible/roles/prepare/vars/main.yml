@@ -12,6 +12,7 @@ prepare_chosen: "{{ query('inventory_hostnames', prepare_pattern) if prepare_pat
 prepare_input:
   way: "{{ 'new_hosts' if prepare_new_hosts else 'borrow' if prepare_borrows else 'side_by_side' }}"
   is_chosen: "{{ inventory_hostname in prepare_chosen }}"
+  accepts_no_replica: "{{ prepare_accept_no_replica | bool }}"
   to: "{{ prepare_to | default(0) }}"
   bin_dir: "{{ prepare_bin_dir }}"
   unit: "{{ prepare_unit }}"
