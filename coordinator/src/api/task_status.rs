@@ -40,7 +40,8 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
 fn problems<'a>(tasks: impl Iterator<Item = &'a TaskState>) -> Vec<FollowerProblem> {
     let mut groups = BTreeMap::<_, (&TaskState, &Diagnostic, Vec<&str>)>::new();
     for task in tasks.filter(|task| {
-        task.needs_attention || task.failures > 1 && task.code.parse() != Ok(Code::TaskFailing)
+        task.needs_attention
+            || task.failures > 1 && !task.is_transient && task.code.parse() != Ok(Code::TaskFailing)
     }) {
         let Some(error) = &task.last_error else { continue };
         let key = (&task.host, &task.code, &error.message, task.needs_attention);

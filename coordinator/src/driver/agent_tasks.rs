@@ -12,6 +12,7 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::Side;
 use tokio::time::{sleep, timeout};
 
+use super::offers;
 use super::task::TaskContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -38,6 +39,12 @@ pub(super) async fn run(context: TaskContext) {
             agents.entry((step.host.clone(), step.agent.clone())).or_default();
         }
         agents.retain(|(host, _), _| !operation.abandoned.contains(host));
+        if is_early(&operation, begins_replication) {
+            for offered in offers::of_traffic(&operation) {
+                // The tasks that need it report a failure.
+                let _ = context.handshake().offer(&operation.id, &offered).await;
+            }
+        }
         let mut polls = Vec::new();
         for (agent, recorded) in &mut agents {
             polls.push(timeout(RPC_TIMEOUT, poll(&context, &operation, agent, recorded)));
@@ -80,19 +87,26 @@ async fn poll(
     Some(reply.tasks)
 }
 
-/// The host's primaries, if replication has begun and the operation has not been ready yet.
+/// Whether such a step has started, and the operation has not been ready yet.
+fn is_early(operation: &Operation, is_wanted: fn(&Kind) -> bool) -> bool {
+    let mut wanted =
+        operation.plan.steps.iter().filter(|step| step.action.kind.as_ref().is_some_and(is_wanted));
+    operation.readiness() == Readiness::NotYet
+        && wanted.any(|step| operation.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some()))
+}
+
+fn begins_replication(kind: &Kind) -> bool {
+    matches!(kind, Kind::EnableSubscriptions(_))
+}
+
+/// The host's primaries whose tasks are due before they have a record.
 fn early(operation: &Operation, host: &str) -> Vec<KeepTraffic> {
-    let steps = &operation.plan.steps;
-    let has_begun = |is_wanted: fn(&Kind) -> bool| {
-        let mut wanted = steps.iter().filter(|step| step.action.kind.as_ref().is_some_and(is_wanted));
-        wanted.any(|step| operation.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some()))
-    };
     // A logical copy looks after its subscriber itself.
     let is_due = |side| {
-        has_begun(|kind| matches!(kind, Kind::EnableSubscriptions(_)))
-            || side == Side::Old && has_begun(|kind| matches!(kind, Kind::CopyRows(_)))
+        is_early(operation, begins_replication)
+            || side == Side::Old && is_early(operation, |kind| matches!(kind, Kind::CopyRows(_)))
     };
-    let own = steps.iter().filter(|step| operation.readiness() == Readiness::NotYet && step.host == host);
+    let own = operation.plan.steps.iter().filter(|step| step.host == host);
     own.filter_map(|step| match &step.action.kind {
         Some(Kind::KeepTraffic(keep)) if keep.leader && is_due(keep.side()) => Some(keep.clone()),
         _ => None,

@@ -50,7 +50,7 @@ pub const ROUTINES: [Script; 7] = [
     (
         "swaps",
         &[
-            "CREATE TABLE swarm.report_# AS SELECT generate_series(#, # + 9) AS id",
+            "CREATE TABLE swarm.report_# AS SELECT generate_series(#, # + 9) AS id; ALTER TABLE swarm.report_# REPLICA IDENTITY FULL",
             "DROP TABLE swarm.report; ALTER TABLE swarm.report_# RENAME TO report",
         ],
     ),

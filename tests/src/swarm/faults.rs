@@ -45,7 +45,8 @@ impl Run {
             Fault::KillAgent => {
                 let host =
                     scenario.leader(*[Side::Old, Side::New].choose(rng).context("no side")?).name.clone();
-                scenario.fleet.restart_agent(&host).await
+                scenario.fleet.kill_agent(&host);
+                scenario.fleet.start_agent(&host).await
             }
             Fault::KillCoordinator => {
                 scenario.fleet.kill_coordinator();

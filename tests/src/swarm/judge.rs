@@ -21,8 +21,11 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
         let server = scenario.leader(side);
         let target = format!("host={} port={} user={SUPERUSER}", server.socket_dir.display(), server.port);
         let program = scenario.leader(Side::New).bin_dir.join("pg_dumpall");
-        let dump =
-            scenario.fleet.base.run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions"]).await?;
+        let dump = scenario
+            .fleet
+            .base
+            .run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions", "--quote-all-identifiers"])
+            .await?;
         for line in lines(&dump) {
             counts.entry(line).or_default()[at] += 1;
         }
@@ -66,7 +69,12 @@ fn lines(dump: &str) -> Vec<String> {
             continue;
         }
         // From 16 on, memberships have options, and views do not qualify the columns of their only table.
-        let line = line.replace(" WITH INHERIT TRUE", "").split(" GRANTED BY ").take(1).collect::<String>();
+        let line = line
+            .replace(" WITH INHERIT TRUE", "")
+            .replace(", INHERIT TRUE", "")
+            .split(" GRANTED BY ")
+            .take(1)
+            .collect::<String>();
         let unqualified = |word: &str| word.rsplit('.').take(1).collect::<String>();
         let line = if object.contains("VIEW;") {
             line.split_inclusive([' ', '(']).map(unqualified).collect()

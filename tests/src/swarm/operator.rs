@@ -10,6 +10,8 @@ use crate::failovers::TIMEOUT;
 use crate::harness::eventually;
 use crate::switching::verb;
 
+const REPLICATE: &str = "pgleap database replicate";
+
 impl Run {
     /// Repeats a refused command for as long as its hints say to wait or to try again.
     pub(super) async fn command(&self, arguments: &[&str]) -> Result<()> {
@@ -24,8 +26,14 @@ impl Run {
                 return Ok(());
             }
             self.say(&text);
-            let may_repeat =
-                ["Wait ", "Try again", "Retry ", "pgleap status"].iter().any(|hint| text.contains(hint));
+            let databases =
+                text.lines().filter_map(|line| line.trim().strip_prefix("database \"")?.strip_suffix('"'));
+            for database in databases.filter(|_| text.contains(REPLICATE)) {
+                fleet.pgleap_ok(&["database", "replicate", &fleet.name, database]).await?;
+            }
+            let may_repeat = ["Wait ", "Try again", "Retry ", "pgleap status", REPLICATE]
+                .iter()
+                .any(|hint| text.contains(hint));
             ensure!(may_repeat && started.elapsed() < TIMEOUT, "the operator is at a dead end: {text}");
             self.until_replicated().await?;
         }

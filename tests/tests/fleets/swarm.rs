@@ -1,7 +1,6 @@
 //! Features in combination. `make swarm` runs other seeds.
 
 use anyhow::{Result, ensure};
-use pgleap_tests::faults;
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{Options, Scenario};
 use pgleap_tests::swarm::application::Application;
@@ -10,7 +9,8 @@ use pgleap_tests::switching::{self, Side};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_seed() -> Result<()> {
-    swarm::run(faults::seed("PGLEAP_SWARM_SEED")).await
+    // The default needs only PostgreSQL 15 and 18.
+    swarm::run(std::env::var("PGLEAP_SWARM_SEED").map_or(Ok(5), |seed| seed.parse())?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
