@@ -16,7 +16,7 @@ pub mod history;
 pub mod identities;
 pub mod labels;
 pub mod large_objects;
-pub(crate) mod lease;
+pub mod lease;
 pub mod listen;
 pub mod log_entries;
 pub mod log_files;

@@ -1,10 +1,10 @@
 //! `pgleap ddl`: shows the statements that are left to the operator, replays one again, or marks it as done.
 
 use pgleap_proto::agent::{DdlAction, DdlReply, DdlStatement, NodeDdlRequest};
+use pgleap_proto::node::Node;
 
 use super::tasks::Tasks;
 use crate::error::{Code, Result, StepError, required};
-use crate::pg::sql::ident;
 
 /// The reply has to fit into one message.
 const MAX_STATEMENTS: usize = 50;
@@ -44,22 +44,23 @@ pub async fn run(request: &NodeDdlRequest) -> Result<DdlReply> {
     let mut statements = Vec::new();
     for one in cluster.databases.iter().filter(|one| ["", &one.database].contains(&request.database.as_str()))
     {
-        let Some(tasks) = Tasks::connect(node, &one.database, &cluster.tag).await? else {
-            let message =
-                format!("database \"{}\" does not have the functions that replicate DDL", one.database);
-            return Err(refusal(
-                &message,
-                &format!("If it has table {}.ddl, upgrade both agents.", ident(&cluster.tag)),
-            ));
-        };
-        let tasks = tasks.for_purpose("show or resolve DDL");
+        // Users' code may run in the first session, so it is not used again.
         if request.action() != DdlAction::Show {
-            resolve(&tasks, request.action(), &request.id).await?;
+            resolve(&connect(node, &one.database, &cluster.tag).await?, request.action(), &request.id)
+                .await?;
         }
-        statements.extend(list(&tasks, &request.id).await?);
+        statements.extend(list(&connect(node, &one.database, &cluster.tag).await?, &request.id).await?);
     }
     statements.truncate(MAX_STATEMENTS);
     Ok(DdlReply { statements })
+}
+
+async fn connect(node: &Node, database: &str, schema: &str) -> Result<Tasks> {
+    let tasks = Tasks::connect(node, database, schema).await?.ok_or_else(|| {
+        let message = format!("database \"{database}\" does not have the functions that replicate DDL");
+        refusal(&message, "If release 0.2 has started the operation, upgrade the agents of both primaries.")
+    })?;
+    Ok(tasks.for_purpose("show or resolve DDL"))
 }
 
 async fn list(tasks: &Tasks, id: &str) -> Result<Vec<DdlStatement>> {

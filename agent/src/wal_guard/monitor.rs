@@ -317,6 +317,7 @@ async fn drop_own(session: &Session, slot: &SlotState) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::records;
 
     #[test]
     fn local_writes_stay_in_the_record_of_a_release() {

@@ -51,7 +51,7 @@ async fn validation_calls_no_user_defined_function_as_superuser() {
     assert_eq!(old.sql(DATABASE, callable).trim(), "f");
     // Put in a table's place just before it is read.
     old.sql(DATABASE, "CREATE VIEW instead AS SELECT called()");
-    let session = sessions::lease(&old.node, DATABASE).await.unwrap();
+    let session = lease::lease(&old.node, DATABASE).await.unwrap();
     let refused = session.batch_execute("SELECT * FROM public.instead").await.unwrap_err();
     assert!(refused.as_db_error().unwrap().message().contains("restricted"), "{refused:?}");
 }

@@ -250,7 +250,18 @@ pub(super) mod tests {
     fn problem(kind: Kind, code: Code) -> Problem {
         let (database, table, message, hint) =
             (String::new(), String::new(), "message".into(), String::new());
-        Problem { kind, code, certain: true, database, table, message, evidence: Vec::new(), hint }
+        Problem {
+            kind,
+            code,
+            certain: true,
+            database,
+            table,
+            subject: String::new(),
+            since: None,
+            message,
+            evidence: Vec::new(),
+            hint,
+        }
     }
 
     #[test]

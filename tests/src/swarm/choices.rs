@@ -69,6 +69,7 @@ impl Choices {
         fleet.old.tablespaces.clear();
         fleet.options.push(("streams".into(), self.streams.to_string()));
         if self.has_patroni {
+            fleet.old.initdb.push("--auth-host=scram-sha-256".into());
             fleet.old.patroni = Some(PatroniOptions::steady());
             fleet.new_patroni = Some(PatroniOptions::steady().for_new());
         }

@@ -75,6 +75,11 @@ fn lines(dump: &str) -> Vec<String> {
             .split(" GRANTED BY ")
             .take(1)
             .collect::<String>();
+        // From 18 on, NOT NULL constraints have names. Each node has its own directory for a tablespace.
+        let line = match line.split_once(" CONSTRAINT ").zip(line.split_once("_not_null\"")) {
+            Some(((before, _), (_, after))) => format!("{before}{after}"),
+            None => line.split(" LOCATION '").take(1).collect(),
+        };
         let unqualified = |word: &str| word.rsplit('.').take(1).collect::<String>();
         let line = if object.contains("VIEW;") {
             line.split_inclusive([' ', '(']).map(unqualified).collect()

@@ -10,7 +10,7 @@ use pgleap_tests::switching::{self, Side};
 #[tokio::test(flavor = "multi_thread")]
 async fn one_seed() -> Result<()> {
     // The default needs only PostgreSQL 15 and 18.
-    swarm::run(std::env::var("PGLEAP_SWARM_SEED").map_or(Ok(5), |seed| seed.parse())?).await
+    swarm::run(std::env::var("PGLEAP_SWARM_SEED").map_or(Ok(6), |seed| seed.parse())?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
