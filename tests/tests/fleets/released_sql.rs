@@ -15,8 +15,9 @@ use pgleap_tests::switching::{SWITCHOVER_TIMEOUT, Side};
 use crate::ddl::{equal, migrations, run_in};
 
 /// The functions, columns and triggers of the schema, except the functions that hold facts of one operation.
+/// A function that a migration keeps may have other line breaks.
 const OBJECTS: &str = "SELECT string_agg(line, chr(10)) FROM ( \
-    SELECT concat_ws(' ', proname, md5(pg_get_functiondef(oid)), proacl) FROM pg_proc \
+    SELECT concat_ws(' ', proname, md5(regexp_replace(pg_get_functiondef(oid), '[[:space:]]+', ' ', 'g')), proacl) FROM pg_proc \
       WHERE pronamespace = '{schema}'::regnamespace AND proname NOT IN ('be_patient', 'is_restored', 'policy') \
     UNION ALL SELECT concat_ws(' ', relname, attname, atttypid::regtype) FROM pg_class c JOIN pg_attribute ON attrelid = c.oid \
       WHERE relnamespace = '{schema}'::regnamespace AND relkind <> 'i' \
