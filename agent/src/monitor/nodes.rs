@@ -82,7 +82,11 @@ impl NodeMonitors {
                     operation.clone(),
                     record.node.as_ref().map(|node| node.name.clone()).unwrap_or_default(),
                 );
-                let is_due = !keys.contains(&key) && self.replicates(operation, record);
+                let is_due = !keys.contains(&key)
+                    && self.replicates(operation, record).unwrap_or_else(|error| {
+                        result = Err(error);
+                        true
+                    });
                 if is_due {
                     result = result.clone().and(self.update(&mut nodes, &key, record.clone(), true));
                     wanted.push(key);
@@ -99,14 +103,14 @@ impl NodeMonitors {
     }
 
     /// Whether the node still has its subscriptions or slots. A cancel removes them, and so ends the early tasks.
-    fn replicates(&self, operation: &str, record: &KeepTraffic) -> bool {
+    fn replicates(&self, operation: &str, record: &KeepTraffic) -> Result<bool> {
         let state_dir = &self.host.config.state_dir;
-        let Some(node) = &record.node else { return false };
+        let Some(node) = &record.node else { return Ok(false) };
         if record.side == Side::New.message() {
-            return matches!(continuity::request(state_dir, operation, node), Ok(Some(_)));
+            return Ok(continuity::request(state_dir, operation, node)?.is_some());
         }
-        let guarded = records::load::<GuardedSlots>(state_dir, operation, &node.name).ok().flatten();
-        guarded.is_some_and(|guarded| guarded.slots.iter().any(|slot| !slot.database.is_empty()))
+        let guarded = records::load::<GuardedSlots>(state_dir, operation, &node.name)?;
+        Ok(guarded.is_some_and(|guarded| guarded.slots.iter().any(|slot| !slot.database.is_empty())))
     }
 
     fn update(

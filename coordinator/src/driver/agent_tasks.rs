@@ -25,6 +25,7 @@ const MAX_EVENT_BYTES: usize = 1000;
 pub(super) async fn run(context: TaskContext) {
     // By host and address of the agent, the events that it may forget.
     let mut agents = BTreeMap::<(String, String), Vec<i64>>::new();
+    let mut reported = BTreeMap::<String, Vec<TaskState>>::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(operation) = context.known().filter(|_| context.leads()) else { return };
@@ -49,8 +50,15 @@ pub(super) async fn run(context: TaskContext) {
         for (agent, recorded) in &mut agents {
             polls.push(timeout(RPC_TIMEOUT, poll(&context, &operation, agent, recorded)));
         }
-        // The status reports an agent that does not respond.
-        let tasks = join_all(polls).await.into_iter().flatten().flatten().flatten().collect();
+        // A failing task stays visible while its agent does not respond, which the status reports too.
+        let replies = join_all(polls).await;
+        for ((host, _), reply) in agents.keys().zip(replies) {
+            if let Ok(Some(tasks)) = reply {
+                reported.insert(host.clone(), tasks);
+            }
+        }
+        reported.retain(|host, _| !operation.abandoned.contains(host));
+        let tasks = reported.values().flatten().cloned().collect();
         context.live.traffic(&operation.id, |now| now.tasks = tasks);
     }
 }
