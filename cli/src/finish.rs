@@ -63,14 +63,21 @@ impl Finish {
         let status = client.status(named).await?.into_inner();
         let outcome = status.operations.first().map(describe_outcome).unwrap_or_default();
         if !self.yes {
-            let converts = status
-                .operations
-                .iter()
-                .flat_map(|operation| &operation.steps)
-                .any(|step| step.id.starts_with("seed.borrow_member"));
+            let has_step = |name| {
+                status
+                    .operations
+                    .iter()
+                    .flat_map(|operation| &operation.steps)
+                    .any(|step| step.id.starts_with(name))
+            };
+            let pause = if self.take_port && has_step("retire.take_service") {
+                " While the members move to the old scope, Patroni is paused, without automatic failover."
+            } else {
+                ""
+            };
             let stop = if self.remove_old {
                 " until its servers are stopped and THEIR DATA IS DELETED"
-            } else if converts {
+            } else if has_step("seed.borrow_member") {
                 "; where new nodes replace its members, these are stopped and THEIR DATA IS DELETED"
             } else if self.decommission || self.take_port {
                 ", and its servers are stopped"
@@ -79,7 +86,7 @@ impl Finish {
             };
             let effect = format!(
                 "{outcome} Finishing drops replication between the clusters, with its publications, slots and \
-                 marker tables. The retired cluster remains fenced{stop}. Rollback will no longer be possible."
+                 marker tables. The retired cluster remains fenced{stop}. Rollback will no longer be possible.{pause}"
             );
             out.confirm(&format!("finish \"{}\"", self.name), &effect, true)?;
         }

@@ -194,10 +194,10 @@ impl Daemon<'_> {
         })
     }
 
-    /// Whether the member's file has Patroni publish it in Consul's DNS.
+    /// Whether the member's file has Patroni publish it in Consul's DNS. A file that cannot be read may do so.
     pub fn registers_service(&self) -> bool {
-        let file = document(&self.text().unwrap_or_default(), "").unwrap_or_default();
-        ![Value::Null, json!(false)].contains(&file["consul"]["register_service"])
+        let file = self.text().ok().and_then(|text| document(&text, "").ok());
+        file.is_none_or(|file| ![Value::Null, json!(false)].contains(&file["consul"]["register_service"]))
     }
 
     /// Whether a virtual address follows the leader of the scope that this member takes over.

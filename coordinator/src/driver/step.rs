@@ -326,18 +326,21 @@ impl StepTask {
         let is_optional =
             matches!(self.step.action.kind, Some(Kind::StagePooler(_) | Kind::StageBalancer(_)))
                 && self.context.known().is_some_and(|known| known.traffic.adopted.is_some());
-        let hint = if self.verb == Verb::Undo || is_optional {
+        let hint = if self.verb == Verb::Undo || is_optional || self.is_finishing() {
             format!("If the host is permanently lost, run \"pgleap abandon {operation} {host}\".")
         } else {
             String::new()
+        };
+        let detail = if self.step.finish == pgleap_core::plan::Finish::TakeService {
+            "Until the agent responds or its host is abandoned, Patroni may be paused, without automatic failover."
+        } else {
+            "The operation resumes automatically when the agent responds."
         };
         self.context.live.waits(operation, &self.step.id, |since: Timestamp| {
             let message = format!(
                 "the agent on host \"{host}\" at {address} has been unreachable since {since:.0}: {cause}"
             );
-            Diagnostic::new(code, message)
-                .with_detail("The operation resumes automatically when the agent responds.")
-                .with_hint(hint)
+            Diagnostic::new(code, message).with_detail(detail).with_hint(hint)
         });
     }
 

@@ -40,8 +40,14 @@ async fn patroni_with_vip_manager() -> Result<()> {
     upgrade(Stack::Current, Way::VirtualAddress).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn patroni_loses_its_leader_during_the_finish() -> Result<()> {
+    upgrade(Stack::Current, Way::LostLeader).await
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Way {
+    LostLeader,
     VirtualAddress,
     SideBySide,
     Borrow,
@@ -131,6 +137,44 @@ impl Journey<'_> {
         fleet.hosts.machine(&leader).ssh("! ip address | grep secondary").map(drop)
     }
 
+    /// The host fails while the cluster is paused, and its members are in two scopes.
+    async fn lost_leader(self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        let fleet = self.fleet;
+        // Clients use the first host's HAProxy.
+        self.command(&format!("ssh db3 {OLD} failover --force --candidate db2"), 15).await?;
+        self.command(prepare, 15).await?;
+        self.without_failures(switchover, 18).await?;
+        ensure!(self.member(NEW, "Leader")? == "db2");
+        let failure = async {
+            eventually("a member in the old scope", STAGE_TIMEOUT, async || {
+                let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
+                moved("db1").or_else(|_| moved("db3")).map(Some)
+            })
+            .await?;
+            fleet.hosts.cut_off("db2")?;
+            let since = Instant::now();
+            let status = eventually("the status to name the remedy", STAGE_TIMEOUT, async || {
+                let status = fleet.run("pgleap status shop").await?;
+                ensure!(
+                    status.contains("pgleap abandon") && status.contains("without automatic failover"),
+                    "{status}"
+                );
+                Ok(Some(status))
+            })
+            .await?;
+            println!("after {:.0?}: {status}", since.elapsed());
+            self.command("pgleap abandon shop db2 --yes", 18).await
+        };
+        let (printed, failure) =
+            tokio::join!(tokio::time::timeout(STAGE_TIMEOUT, fleet.run(finish)), failure);
+        println!("{printed:?}");
+        failure?;
+        self.command("pgleap watch shop --until-idle && pgleap status shop | grep finished", 18).await?;
+        self.fail_over(OLD, 18).await?;
+        let record = self.load.stop().await?;
+        ledger::verify(&record, |_| fleet.config(false)).await?.require("the new cluster")
+    }
+
     async fn borrow(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
         let standby = self.fleet.hosts.machine("db2");
         standby.ssh("PGPASSWORD=replication:secret psql -p 6432 -U replicator -c SELECT postgres")?;
@@ -208,6 +252,7 @@ impl Journey<'_> {
             Vec::from_iter(lines.filter_map(|line| line.split('#').next())).as_slice().try_into()?;
         let (fleet, before) = (self.fleet, self.configuration()?);
         match self.way {
+            Way::LostLeader => return self.lost_leader(commands).await,
             Way::SideBySide => self.side_by_side(commands).await?,
             Way::VirtualAddress => self.virtual_address(commands).await?,
             Way::Borrow => self.borrow(commands).await?,
