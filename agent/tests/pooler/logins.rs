@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use pgleap_proto::traffic::Side;
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::{Member, Side, pooler};
 use tokio::task::JoinHandle;
 
 use crate::in_world;
@@ -164,5 +165,36 @@ fn idle_servers_close_beforehand_and_settings_return_without_a_pause() {
         eventually("the record is gone", async || lent(world) == 0).await;
         assert_eq!(bouncer.settings().await, found);
         clients[0].batch_execute("SELECT 1").await.unwrap();
+    });
+}
+
+#[test]
+fn login_that_a_move_strands_gets_an_error() {
+    in_world("logins::login_that_a_move_strands_gets_an_error", async |world| {
+        world.servers.sql(&world.new, "app", "CREATE ROLE late LOGIN SUPERUSER PASSWORD 'x'").await;
+        world.old = Node { port: free_port().into(), ..world.old.clone() };
+        let entry = format!("app = {}", World::reach(&world.old));
+        let rules = std::path::Path::new(&world.new.data_dir).join("pg_hba.conf");
+        let text = std::fs::read_to_string(&rules).unwrap();
+        std::fs::write(rules, format!("host all eye all scram-sha-256\n{text}")).unwrap();
+        world.servers.sql(&world.new, "app", "SELECT pg_reload_conf()").await;
+        let bouncer = world.bouncer("b1", free_port(), &entry, "auth_user = eye").await;
+        let found = bouncer.settings().await;
+        let mut pooler = bouncer.pooler("b1");
+        if let Some(pooler::Kind::Pgbouncer(definition)) = &mut pooler.kind {
+            definition.member = Some(Box::new(Member {
+                old: Some(world.old.clone()),
+                new: vec![world.new.clone()],
+                remote_auth_user: "postgres".into(),
+                ..Member::default()
+            }));
+        }
+        let stranded = comes(bouncer.port, "late");
+        eventually("the login waits", async || bouncer.has_waiting_client().await).await;
+        world.resume(&pooler, Side::New).await.unwrap();
+        let error = tokio::time::timeout(LOGIN_TIMEOUT * 3, stranded).await.unwrap().unwrap().unwrap_err();
+        assert_eq!(error.as_db_error().unwrap().message(), "query_wait_timeout");
+        comes(bouncer.port, "late").await.unwrap().unwrap();
+        eventually("the settings are restored", async || bouncer.settings().await == found).await;
     });
 }

@@ -361,6 +361,10 @@ impl Bouncer {
         Ok(rows.map(text).collect())
     }
 
+    pub async fn has_waiting_client(&self) -> bool {
+        self.try_ask("SHOW CLIENTS").await.unwrap().concat().contains(&("state".into(), "waiting".into()))
+    }
+
     /// Those active, by name.
     pub async fn settings(&self) -> BTreeMap<String, String> {
         let rows = self.try_ask("SHOW CONFIG").await.unwrap();

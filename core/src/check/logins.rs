@@ -100,12 +100,13 @@ impl Logins {
             let (before, after) = self.arrivals(pooler, login);
             let Some(role) = &today.role else { continue };
             let so_far = method(today, uses_tls(pooler, &before, &self.source));
-            if so_far == "reject" {
+            if so_far == "reject" && !login.is_new {
                 continue;
             }
             let of_rules = || {
                 let tls = uses_tls(pooler, &after, &self.target);
-                let required = Some(method(then, tls)).filter(|required| *required != so_far)?;
+                let required =
+                    Some(method(then, tls)).filter(|required| *required != so_far || login.is_new)?;
                 let (what, instead) = obstacle(required, pooler, login, &role.encryption)?;
                 Some(self.by_rules(&after, tls, &what, instead))
             };
@@ -258,8 +259,7 @@ pub(super) mod tests {
     pub(in crate::check) fn requiring(method: &str) -> Logins {
         let (before, after) =
             (Some(route("/run/postgresql", SOCKET, false)), Some(route("n1.example.com", "10.0.0.1", false)));
-        let login =
-            Login { user: "app".into(), database: "shop".into(), before, after, lacks_password: false };
+        let login = Login { user: "app".into(), database: "shop".into(), before, after, ..Login::default() };
         let role = Some(LoginRole { groups: vec!["writers".into()], encryption: "scram-sha-256".into() });
         let admits = |method: &str| AdmissionFacts {
             rules: "pg_hba.conf".into(),
@@ -299,6 +299,19 @@ pub(super) mod tests {
         let mut dropped = requiring("reject");
         dropped.source.admissions[0].role = None;
         assert_eq!(report(&never_worked) + &report(&dropped), "");
+    }
+
+    #[test]
+    fn login_that_only_the_move_needs_must_work() {
+        for (method, expected) in [("reject", "no pg_hba.conf entry"), ("md5", "the pooler has no password")]
+        {
+            let mut logins = requiring(method);
+            logins.source.admissions[0].plain_method = method.into();
+            logins.poolers[0].logins[0].lacks_password = true;
+            assert_eq!(report(&logins), "");
+            logins.poolers[0].logins[0].is_new = true;
+            assert!(report(&logins).contains(expected), "{method}");
+        }
     }
 
     #[test]

@@ -37,10 +37,14 @@ impl PgBouncerDriver {
             let Some((_, original)) = original.filter(|(_, original)| original != entry) else { continue };
             let [before, after] = [original, entry].map(|value| reached(value).0.unwrap_or_default());
             let [before, after] = ends.routes(&self.config, &before, &after).await;
-            // Each route, and whether it leads to another host.
+            // Each route, and whether the remote `auth_user` takes it.
             let mut routes = vec![(after, to.socket_dir.is_none())];
             if let Some(node) = remote {
                 routes.push((Some(route(&self.config, node, &node.address, false).await), true));
+            }
+            // Right before a pause, and after that of a rollback, it logs in on the pooler's own host.
+            if !remote_user.is_empty() && remote.is_some() {
+                routes.push((before.clone(), true));
             }
             let mut pairs = pairs(entry).unwrap_or_default();
             pairs.retain(|pair| pair.key != "auth_user" || pair.value != remote_user);
@@ -71,6 +75,7 @@ impl PgBouncerDriver {
                         database: database.to_owned(),
                         before: before.clone(),
                         after: after.clone(),
+                        is_new: user == remote_user,
                         lacks_password: option("password").is_empty()
                             && passwords.as_ref().is_some_and(|text| lacks_password(text, user, there)),
                     });

@@ -514,7 +514,8 @@ impl Driver for PgBouncerDriver {
     }
 
     async fn settle(&mut self) -> Result<()> {
-        self.restore_settings().await
+        let ended = self.end_stranded_logins().await;
+        self.restore_settings().await.and(ended)
     }
 
     async fn keep(&mut self, ends: &Ends) -> Result<Vec<String>> {

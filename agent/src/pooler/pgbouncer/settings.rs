@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::console::is_down;
 use super::{PgBouncerDriver, status};
-use crate::error::Result;
+use crate::error::{Result, StepError};
 use crate::pooler::console::Console;
 use crate::pooler::state::SavedSettings;
 
@@ -31,6 +31,9 @@ const LOGIN_RETRY: &str = "server_login_retry";
 const IDLE_TIMEOUT: &str = "server_idle_timeout";
 /// A server connection that has been idle for this many seconds is closed before a pause.
 const SHORT_IDLE_TIMEOUT: &str = "0.05";
+const WAIT_TIMEOUT: &str = "query_wait_timeout";
+/// Less than the time from a move to [`PgBouncerDriver::end_stranded_logins`], in seconds.
+const SHORT_WAIT_TIMEOUT: &str = "1.9";
 /// PgBouncer looks for timeouts three times a second (`janitor.c`, `full_maint_period`).
 const JANITOR_PERIOD: Duration = Duration::from_millis(350);
 /// Up to this many idle server connections are not worth waiting for.
@@ -147,6 +150,28 @@ impl PgBouncerDriver {
         Ok(())
     }
 
+    /// Disconnects the clients that still wait for the `auth_user` from before a move, which cannot log in to the present
+    /// server. PgBouncer 1.18 would keep them until `query_wait_timeout`. Fails until none is left.
+    pub(super) async fn end_stranded_logins(&mut self) -> Result<()> {
+        if self.definition.member.as_ref().is_none_or(|member| member.remote_auth_user.is_empty())
+            || is_down(&self.definition).await
+            || !status::has_stranded_logins(self.control().await?).await?
+        {
+            return Ok(());
+        }
+        self.save_settings(Duration::ZERO).await?;
+        let console = self.control().await?;
+        // The timeout applies to all clients.
+        if !status::has_delayed_queries(console).await? {
+            set(console, [(WAIT_TIMEOUT, SHORT_WAIT_TIMEOUT.to_owned())]).await;
+            sleep(JANITOR_PERIOD).await;
+        }
+        if status::has_stranded_logins(console).await? {
+            return Err(StepError::unspecified("logins are waiting for a connection of auth_user"));
+        }
+        Ok(())
+    }
+
     /// The last preparation before PAUSE: stops unnecessary logins to the servers.
     pub(super) async fn quiesce_logins(&mut self, aliases: &[String], hold: Duration) -> Result<()> {
         let saved = self.save_settings(hold).await?;
@@ -189,6 +214,7 @@ impl PgBouncerDriver {
             let running = status::settings(console).await?;
             let mut ours = saved.at_the_end();
             ours.push((IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT.to_owned()));
+            ours.push((WAIT_TIMEOUT, SHORT_WAIT_TIMEOUT.to_owned()));
             let ours = ours
                 .iter()
                 .filter(|(name, ours)| running.get(*name).is_some_and(|running| same(running, ours)));

@@ -224,6 +224,22 @@ pub async fn logs_in(console: &Console, aliases: &[String]) -> Result<bool> {
     }))
 }
 
+/// Whether a client waits for `auth_query` while a pool has waiting clients and no server connection.
+pub async fn has_stranded_logins(console: &Console) -> Result<bool> {
+    let is_stuck = console.run("SHOW POOLS").await?.iter().any(|row| {
+        column(row, "cl_waiting") != Some("0")
+            && ["sv_active", "sv_idle", "sv_used"].iter().all(|name| column(row, name) == Some("0"))
+    });
+    let is_login =
+        |row: &_| column(row, "user") == Some("(nouser)") && column(row, "state") == Some("waiting");
+    Ok(is_stuck && held(console).await? == 0 && console.run("SHOW CLIENTS").await?.iter().any(is_login))
+}
+
+/// Whether a query has waited for a server connection for a second or longer.
+pub async fn has_delayed_queries(console: &Console) -> Result<bool> {
+    Ok(console.run("SHOW POOLS").await?.iter().any(|row| column(row, "maxwait") != Some("0")))
+}
+
 /// Counts the idle server connections of these entries, and those of all others.
 pub async fn idle_servers(console: &Console, aliases: &[String]) -> Result<(u32, u32)> {
     let (mut ours, mut others) = (0, 0);
