@@ -137,3 +137,32 @@ fn open_transaction_loses_nothing_when_the_publication_gets_its_list() {
         check_same(&pair, Side::Old, "after the transaction");
     });
 }
+
+#[test]
+fn forced_row_security_is_suspended_for_the_apply_worker_only() {
+    scenario("replay::forced_row_security_is_suspended_for_the_apply_worker_only", async || {
+        let pair = Pair::new(15, 18).await;
+        for (writer, schema) in [(Side::Old, "a"), (Side::New, "b")] {
+            let script = format!("\\set schema {schema}\n{}", include_str!("row_security_cases.sql"));
+            run_strictly(pair.server(writer), schema, &script);
+            check_same(&pair, writer, schema);
+            for server in [&pair.old, &pair.new] {
+                let visible = server.sql("app", &format!("SET ROLE client; SELECT max(id) FROM {schema}.m"));
+                assert_eq!(visible.trim(), "2");
+            }
+            pair.switch(writer).await;
+        }
+        pair.old.sql("app", "INSERT INTO b.m VALUES (60)");
+        check_same(&pair, Side::Old, "after the rollback");
+
+        // A function of the other role's table could read through the view.
+        pair.old.sql(
+            "app",
+            "CREATE VIEW a.v AS TABLE a.m; ALTER VIEW a.v OWNER TO client; CREATE ROLE stranger; \
+             CREATE TABLE a.own (id int PRIMARY KEY); ALTER TABLE a.own OWNER TO stranger",
+        );
+        pair.old.sql("app", "INSERT INTO a.m VALUES (60)");
+        let is_refused = async || pair.new.log().contains("relation with row-level security enabled");
+        crate::support::eventually("the refusal", is_refused).await;
+    });
+}

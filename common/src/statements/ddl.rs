@@ -8,7 +8,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/releases.md` has the rules.
-pub const VERSION: i32 = 7;
+pub const VERSION: i32 = 8;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -30,7 +30,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 27] = [
+const FUNCTIONS: [&str; 28] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -44,6 +44,7 @@ const FUNCTIONS: [&str; 27] = [
     include_str!("ddl/obstacles.sql"),
     include_str!("ddl/triggers.sql"),
     include_str!("ddl/domains.sql"),
+    include_str!("ddl/row_security.sql"),
     include_str!("ddl/extensions.sql"),
     include_str!("ddl/local.sql"),
     include_str!("ddl/capture.sql"),

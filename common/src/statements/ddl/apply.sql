@@ -159,6 +159,9 @@ DECLARE
       '');
   shown oid[];
 BEGIN
+  -- See `suspend_forced`.
+  IF NEW.tag = 'TRUNCATE' AND NEW.facts = '{}' THEN RETURN NEW; END IF;
+  PERFORM {schema}.resume_forced();
   IF NOT {schema}.admit(NEW) THEN RETURN NULL; END IF;
   -- For the rows that may follow.
   PERFORM set_config('pgleap.keep_readers',
@@ -246,6 +249,8 @@ BEGIN
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
+  PERFORM {schema}.watch_forced(ARRAY[{schema}.relation(t)]) FROM jsonb_array_elements(NEW.facts -> 'tables') AS t
+  WHERE NEW.tag = 'ALTER TABLE' AND NEW.statement ~* 'SECURITY|OWNER|LOGGED';
   PERFORM {schema}.add_equality({schema}.with_descendants(id))
   FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;
   RETURN NEW;

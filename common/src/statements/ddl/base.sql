@@ -21,6 +21,7 @@ CREATE INDEX ON {schema}.ddl (at) WHERE outcome <> 'done';
 CREATE TABLE {schema}.by_hand (id uuid PRIMARY KEY);
 
 -- The contents of a table: a row with `columns`, rows with a batch in `present`, and a row with neither.
+-- Without `of_table`, `columns` is the name of a table that row_security.sql announces.
 CREATE TABLE {schema}.copied (
   id uuid PRIMARY KEY DEFAULT gen_random_uuid(), of_schema name, of_table name, columns text[], present text[]
 );

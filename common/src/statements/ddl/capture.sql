@@ -21,6 +21,7 @@ BEGIN
   INSERT INTO {schema}.ddl (role, tag, statement, settings, facts, problem)
   VALUES (role, tag, statement, settings,
     jsonb_strip_nulls(facts) || jsonb_build_object('lsn', pg_current_wal_insert_lsn()), problem);
+  PERFORM set_config('pgleap.announced', '', true);
   IF problem IS NOT NULL THEN
     RAISE WARNING USING
       MESSAGE = format('pgleap: %s is not replicated to the other cluster of the upgrade: %s', tag, problem),
@@ -200,6 +201,7 @@ BEGIN
     AND NOT (plan.facts ? 'empty' AND key ~ ': value in existing rows$')
     AND coalesce({schema}.is_written(xmin, cmin, span), true) AND (state = 'exists' OR NOT {schema}.is_local(key));
   PERFORM {schema}.send(tag, plan.statements[1], settings, facts, problem, role);
+  PERFORM {schema}.watch_forced(tables) WHERE tag = 'ALTER TABLE' AND plan.statements[1] ~* 'SECURITY|OWNER|LOGGED';
   -- A table that was not published until now has rows that the subscriber lacks.
   PERFORM {schema}.send_rows(t) FROM (SELECT unnest(plan.copy)
     UNION SELECT t FROM unnest(added) AS t WHERE tag = 'ALTER TABLE' OR pg_relation_size(t) > 0) AS sent(t);

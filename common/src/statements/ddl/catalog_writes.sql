@@ -86,6 +86,14 @@ BEGIN
   RETURN changed;
 END $$;
 
+-- Switches FORCE ROW LEVEL SECURITY (row_security.sql). ALTER TABLE would wait for every reader, and cancel autovacuum.
+CREATE FUNCTION {schema}.force_row_security(tables oid[], is_forced boolean) RETURNS void
+LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  IF NOT is_forced THEN PERFORM {schema}.lock_tables(tables, 'ROW EXCLUSIVE'); END IF;
+  UPDATE pg_class SET relforcerowsecurity = is_forced WHERE oid = ANY (tables);
+END $$;
+
 -- Switches the enforcement of NOT NULL, and leaves the constraints as they are. `columns` has their numbers.
 CREATE FUNCTION {schema}.enforce_not_null(relation oid, columns jsonb, is_enforced boolean) RETURNS void
 LANGUAGE plpgsql AS $$

@@ -2,8 +2,14 @@
 
 -- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table
 -- that one of them references. So an internal trigger of that table announces the TRUNCATE.
+-- The row-level triggers of row_security.sql have the same function, and so the same upkeep.
 CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
+  IF TG_LEVEL = 'ROW' THEN
+    PERFORM {schema}.announce_forced(TG_RELID);
+    IF TG_OP = 'DELETE' THEN RETURN OLD; END IF;
+    RETURN NEW;
+  END IF;
   PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('truncated', {schema}.names(ARRAY[TG_RELID]) -> 0),
     NULL)
   WHERE NOT {schema}.is_subscriber();
@@ -18,7 +24,8 @@ DECLARE
 BEGIN
   FOREACH referenced IN ARRAY {schema}.logged(ARRAY(
     SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
-    WHERE contype = 'f' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce)
+    WHERE contype = 'f'
+      AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce AND tgtype = 34)
   ))
   LOOP
     BEGIN
@@ -49,6 +56,8 @@ BEGIN
   FOR attempts_left IN REVERSE 600..0 LOOP
     BEGIN
       PERFORM {schema}.lock_tables(ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgfoid = announce), 'ROW EXCLUSIVE');
+      -- A running statement would still call a row-level trigger after its function is gone.
+      PERFORM {schema}.lock_tables(array_agg(tgrelid), 'SHARE') FROM pg_trigger WHERE tgfoid = announce AND tgtype = 31;
       PERFORM {schema}.drop_internal_triggers(announce);
       RETURN;
     EXCEPTION WHEN lock_not_available THEN
@@ -69,6 +78,7 @@ END $$;
 CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
 BEGIN
   PERFORM {schema}.show_triggers(ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid), true);
+  PERFORM {schema}.resume_forced();
   RETURN NULL;
 END $$;
 

@@ -25,6 +25,7 @@ BEGIN
       WHERE a.attrelid = of_table AND a.attnum > 0
         AND (a.attgenerated <> '' OR e.oid >= 16384 AND e.typtype NOT IN ('b', 'e'))
       UNION ALL SELECT FROM pg_trigger WHERE tgrelid = of_table AND tgenabled IN ('A', 'R') AND tgtype & 4 <> 0
+        AND tgfoid <> '{schema}.announce_truncate'::regproc
       UNION ALL
       SELECT
       FROM {schema}.user_code('pg_class'::regclass,

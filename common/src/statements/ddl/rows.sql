@@ -62,7 +62,9 @@ DECLARE
     'search_path', coalesce(nullif(current_setting('pgleap.search_path', true), ''), 'public'));
   saved jsonb;
 BEGIN
-  IF relation IS NULL OR {schema}.is_stale(relation) THEN
+  IF NEW.of_table IS NULL THEN
+    PERFORM {schema}.suspend_forced({schema}.relation(to_jsonb(NEW.columns)));
+  ELSIF relation IS NULL OR {schema}.is_stale(relation) THEN
     -- A materialized view whose CREATE has failed, which `pgleap status` reports, or a table whose rows will be copied.
     NULL;
   ELSIF NEW.columns IS NOT NULL THEN

@@ -69,6 +69,10 @@ CREATE FUNCTION {schema}.split_obstacle(total int) RETURNS text LANGUAGE sql {se
   FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
   WHERE tgenabled IN ('A', 'R') AND pronamespace <> '{schema}'::regnamespace
   UNION ALL
+  SELECT format('table %s forces row-level security', tgrelid::regclass)
+  FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid
+  WHERE tgfoid = '{schema}.announce_truncate'::regproc AND tgtype = 31 AND relrowsecurity AND relforcerowsecurity
+  UNION ALL
   SELECT format('constraint %I may read other tables', conname)
   FROM pg_constraint c
     JOIN pg_depend ON (classid, objid, refclassid) = (c.tableoid, c.oid, 'pg_proc'::regclass)

@@ -1,0 +1,100 @@
+-- From version 16 on, an apply worker writes as the table's owner, and refuses a table that forces row-level security
+-- on that owner. So each transaction announces such a table before it changes a row, and the subscriber suspends FORCE
+-- until that transaction commits. No other session ever sees the table without it.
+
+-- Adds the announcing trigger to those of the tables that need it. A statement-level trigger would miss the rows that
+-- are written through a parent.
+CREATE FUNCTION {schema}.watch_forced(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  announce oid := '{schema}.announce_truncate'::regproc;
+  forced regclass;
+BEGIN
+  -- The initial copy hides triggers.
+  IF {schema}.is_seeding() THEN RETURN; END IF;
+  FOREACH forced IN ARRAY {schema}.logged(ARRAY(
+    SELECT c.oid FROM pg_class c JOIN pg_authid r ON r.oid = relowner
+    WHERE c.oid = ANY (tables) AND relrowsecurity AND relforcerowsecurity AND NOT (rolsuper OR rolbypassrls)
+      AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgfoid = announce AND tgtype = 31)
+  ))
+  LOOP
+    BEGIN
+      EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', forced);
+      -- Type 31 is BEFORE any change of a row.
+      PERFORM {schema}.add_internal_trigger(forced, 'pgleap_forced_' || announce, announce, 31, 'A', 'n');
+      PERFORM {schema}.show_triggers(ARRAY[forced], true), {schema}.invalidate(ARRAY[forced]);
+    EXCEPTION WHEN lock_not_available OR undefined_table THEN
+      -- Only `maintain` lacks the lock, and it tries again.
+      NULL;
+    END;
+  END LOOP;
+END $$;
+
+-- Announces a table once per transaction. A parameter lists those announced, because reading a table would make
+-- serializable transactions conflict. A subscriber with an older SQL version ignores the row.
+CREATE FUNCTION {schema}.announce_forced(relation oid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off
+SET enable_tidscan = on AS $$
+DECLARE
+  announced text := concat(current_setting('pgleap.announced', true));
+  sent tid;
+BEGIN
+  IF strpos(announced, format('(%s)', relation)) > 0 THEN RETURN; END IF;
+  PERFORM set_config('pgleap.announced', format('%s(%s)', announced, relation), true);
+  -- The trigger outlasts NO FORCE. An older snapshot may miss a later FORCE.
+  IF {schema}.is_subscriber() OR current_setting('transaction_isolation') = 'read committed'
+    AND NOT (SELECT relrowsecurity AND relforcerowsecurity FROM pg_class WHERE oid = relation)
+  THEN
+    RETURN;
+  END IF;
+  INSERT INTO {schema}.copied (columns)
+  VALUES ((pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names) RETURNING ctid INTO sent;
+  DELETE FROM {schema}.copied WHERE ctid = sent;
+END $$;
+
+-- Whether another role could read hidden rows while FORCE is suspended. The functions of its tables can run in the same
+-- transaction, and could use a view or function that has the owner's privileges.
+CREATE FUNCTION {schema}.could_expose_rows(owner oid) RETURNS boolean LANGUAGE plpgsql STABLE
+SET enable_seqscan = off AS $$
+BEGIN
+  RETURN EXISTS (
+      SELECT
+      FROM (
+        SELECT proowner FROM pg_proc WHERE oid >= 16384 AND prosecdef
+        UNION SELECT (SELECT relowner FROM pg_class WHERE oid = ev_class) FROM pg_rewrite WHERE oid >= 16384
+      ) AS definer(id) JOIN pg_authid r ON r.oid = id
+      WHERE NOT (rolsuper OR rolbypassrls) AND pg_has_role(id, owner, 'USAGE')
+    )
+    AND EXISTS (
+      SELECT FROM pg_class
+      WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' AND NOT pg_has_role(relowner, owner, 'USAGE')
+    );
+END $$;
+
+-- Where this does nothing, the apply worker refuses the row if it has to.
+CREATE FUNCTION {schema}.suspend_forced(relation oid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE
+  owner oid := (SELECT relowner FROM pg_class WHERE oid = relation AND relforcerowsecurity);
+  reminder tid;
+BEGIN
+  -- The announcement of a client in replica mode gets here too, on the publisher itself.
+  IF owner IS NULL OR {schema}.major() < 16
+    OR NOT EXISTS (SELECT FROM pg_stat_get_subscription({schema}.subscription()) WHERE pid = pg_backend_pid())
+    OR NOT EXISTS (
+      SELECT FROM pg_trigger WHERE tgrelid = '{schema}.ddl'::regclass AND tgname = 'resume_triggers' AND tgenabled = 'R'
+    )
+    OR {schema}.could_expose_rows(owner)
+  THEN
+    RETURN;
+  END IF;
+  PERFORM {schema}.force_row_security(ARRAY[relation], false);
+  PERFORM {schema}.remember('unforced', coalesce({schema}.recall('unforced'), '[]') || to_jsonb(relation));
+  -- Queues `resume_triggers`. This comes last, because SET CONSTRAINTS can make that trigger fire at once.
+  INSERT INTO {schema}.ddl (tag, settings, facts) VALUES ('TRUNCATE', '{}', '{}') RETURNING ctid INTO STRICT reminder;
+  DELETE FROM {schema}.ddl WHERE ctid = reminder;
+END $$;
+
+-- At commit, and before a replay. `send` has the tables announced again.
+CREATE FUNCTION {schema}.resume_forced() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE tables oid[] := ARRAY(SELECT jsonb_array_elements_text({schema}.take('unforced', '[]'))::oid);
+BEGIN
+  IF tables <> '{}' THEN PERFORM {schema}.force_row_security(tables, true); END IF;
+END $$;
