@@ -182,7 +182,8 @@ LEFT JOIN pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
         aspects: &["definition", "owner", "comment"],
         sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, n.nspname, p.proname::text,
   '(' || oidvectortypes(p.proargtypes) || ')', '', '',
-  CASE WHEN p.prokind <> 'a' THEN rtrim(pg_get_functiondef(p.oid), chr(10)) ELSE (
+  CASE WHEN p.prokind <> 'a' THEN rtrim(regexp_replace(pg_get_functiondef(p.oid),
+    '^ SET search_path TO .*, ''pg_pgleap''' || chr(10), '', 'n'), chr(10)) ELSE (
     SELECT concat_ws(' ', 'SFUNC', g.aggtransfn::oid::regprocedure, 'STYPE', format_type(g.aggtranstype, NULL), 'FINALFUNC',
       g.aggfinalfn::oid::regprocedure, 'COMBINEFUNC', g.aggcombinefn::oid::regprocedure, 'INITCOND', quote_nullable(g.agginitval))
     FROM pg_aggregate g WHERE g.aggfnoid = p.oid) END,

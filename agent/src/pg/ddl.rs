@@ -62,12 +62,14 @@ pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Re
     Ok(row.with_context(|| "could not publish new tables and changed owners")?.get(0))
 }
 
-/// Whether the database has triggers that [`mute_triggers`] would change, or domains. A constraint that it would
-/// change may still arrive for those.
+/// Whether the database has triggers that [`mute_triggers`] would change, or domains or functions. A constraint
+/// or index that makes it change those may still arrive.
 pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') \
         OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' AND pg_has_role(proowner, 10::oid, 'USAGE')) \
-        AND EXISTS (SELECT FROM pg_type WHERE typtype = 'd' AND oid >= 16384)";
+        AND EXISTS (SELECT FROM pg_type WHERE typtype = 'd' AND oid >= 16384 UNION ALL SELECT FROM pg_proc \
+          WHERE oid >= 16384 AND prolang > 13 AND prorettype <> 'trigger'::regtype \
+          AND pronamespace::regnamespace::text !~ '^(pgleap|pg_temp)_')";
     Ok(session.fetch_one(sql, &[]).await.with_context(|| "could not list the muted triggers")?.get(0))
 }
 

@@ -37,7 +37,7 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
         (
             true,
             UNQUALIFIED_FUNCTIONS,
-            "a function that needs a search_path may stop replication",
+            "a function needs a search_path, and stops replication unless the subscriber can infer it",
             "ALTER FUNCTION … SET search_path",
         ),
         (
@@ -201,7 +201,7 @@ JOIN pg_catalog.pg_language l ON l.oid = p.prolang AND l.lanname IN ('sql', 'plp
 JOIN pg_catalog.pg_class c ON c.oid = u.relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 CROSS JOIN LATERAL (SELECT min(names.name) AS name FROM names
   WHERE names.name <> p.proname AND ' ' || lower(p.prosrc) || ' ' ~ ('[^.\w"$]"?' || regexp_replace(lower(names.name), '(\W)', '\\\1', 'g') || '"?[^\w.$]')) m
-WHERE m.name IS NOT NULL AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%')
+WHERE m.name IS NOT NULL AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%' AND s NOT LIKE '%, pg_pgleap')
 ORDER BY 1"#;
 
 /// Triggers that fire while a subscription applies changes, since that runs with session_replication_role =

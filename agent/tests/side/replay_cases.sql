@@ -346,3 +346,32 @@ ALTER DOMAIN small ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
 ALTER DOMAIN small VALIDATE CONSTRAINT positive;
 ALTER TABLE m ADD luck float8 DEFAULT random();
 UPDATE m SET id = 3;
+
+-- case: functions_with_unqualified_names
+\set helpers :schema _helpers
+CREATE SCHEMA :helpers;
+SET search_path = :schema, :helpers;
+CREATE FUNCTION :helpers.:helpers(i int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT i';
+SELECT format('CREATE FUNCTION %I(i int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS %L',
+  name, format('BEGIN RETURN %s(i); END', :'helpers'))
+FROM unnest('{in_check, in_domain, in_column, In Index, in_key, in_operator}'::text[]) AS name \gexec
+BEGIN;
+CREATE OPERATOR ### (FUNCTION = in_operator, RIGHTARG = int);
+CREATE DOMAIN positive AS int CHECK (in_domain(VALUE) > 0);
+CREATE TABLE m (id int PRIMARY KEY CHECK (in_check(id) > 0), v positive CHECK (### v > 0),
+  w int GENERATED ALWAYS AS (in_column(id)) STORED);
+INSERT INTO m VALUES (1, 1);
+COMMIT;
+CREATE TABLE p (id int) PARTITION BY LIST (in_key(id));
+CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1);
+INSERT INTO p VALUES (1);
+-- From version 17 on, the publisher itself can build this index only while the table is empty.
+DELETE FROM m WHERE current_setting('server_version_num')::int >= 170000;
+CREATE TABLE indexed AS SELECT id FROM m;
+CREATE INDEX ON indexed ("In Index"(id));
+INSERT INTO indexed VALUES (2);
+CREATE OR REPLACE FUNCTION in_check(i int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT in_domain(i)';
+ALTER FUNCTION in_column SET work_mem = '1MB';
+INSERT INTO m VALUES (2, 2);
+ALTER FUNCTION in_column SET search_path = :helpers;
+UPDATE m SET v = 3;

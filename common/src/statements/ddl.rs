@@ -30,7 +30,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 28] = [
+const FUNCTIONS: [&str; 29] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -45,6 +45,7 @@ const FUNCTIONS: [&str; 28] = [
     include_str!("ddl/triggers.sql"),
     include_str!("ddl/domains.sql"),
     include_str!("ddl/row_security.sql"),
+    include_str!("ddl/search_paths.sql"),
     include_str!("ddl/extensions.sql"),
     include_str!("ddl/local.sql"),
     include_str!("ddl/capture.sql"),
@@ -229,7 +230,8 @@ pub fn maintain(schema: &str, is_publisher: bool) -> String {
 }
 
 /// Keeps the triggers that replicated DDL has set to `ALWAYS` or `REPLICA` from firing for replicated rows, or
-/// restores their modes. It also relaxes or restores the `NOT VALID` constraints of domains.
+/// restores their modes. It also relaxes or restores the `NOT VALID` constraints of domains, and lends or
+/// removes the `search_path` of functions.
 pub fn mute_triggers(schema: &str, is_muted: bool) -> String {
     format!("SELECT {}.mute_triggers({is_muted})", ident(schema))
 }

@@ -172,8 +172,11 @@ BEGIN
   IF NEW.tag = 'CREATE INDEX' AND {schema}.is_seeding() THEN NEW.facts := NEW.facts - 'later'; END IF;
   PERFORM {schema}.before_replay(NEW.facts);
   shown := {schema}.show_foreign_keys(NEW.facts);
+  PERFORM {schema}.lend_paths(NEW, coalesce(NEW.facts ->> 'definitions', NEW.statement))
+  WHERE NEW.tag = 'CREATE INDEX' OR NEW.facts ? 'definitions' OR NEW.statement ~* '\mEXCLUDE\M';
   IF NEW.tag = 'DEFINITION' THEN
     PERFORM {schema}.receive_definition(NEW.facts);
+    PERFORM {schema}.lend_paths(NEW, NULL);
     PERFORM {schema}.show_triggers(shown, false);
     RETURN NEW;
   ELSIF NEW.tag = 'TRUNCATE' THEN
@@ -201,6 +204,8 @@ BEGIN
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
     PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
     PERFORM {schema}.relax_domains(false) WHERE NEW.tag = 'ALTER DOMAIN';
+    -- The user's path would take the lent one's position among the settings.
+    PERFORM {schema}.remove_lent_paths() WHERE NEW.tag ~ '^ALTER (FUNCTION|ROUTINE)$' AND NEW.statement ~* 'search_path';
     BEGIN
       IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING'
         AND EXISTS (
@@ -247,6 +252,7 @@ BEGIN
     PERFORM {schema}.relax_domains(true) WHERE NEW.tag = 'ALTER DOMAIN';
   END IF;
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
+  PERFORM {schema}.lend_paths(NEW, NULL) WHERE NEW.tag ~ '^(CREATE|ALTER) ';
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   PERFORM {schema}.watch_forced(ARRAY[{schema}.relation(t)]) FROM jsonb_array_elements(NEW.facts -> 'tables') AS t

@@ -318,7 +318,8 @@ BEGIN
         LATERAL (
           VALUES (': properties',
               concat_ws(' ', {schema}.digest(prosrc), prorettype::regtype, proretset, proargnames, proargmodes,
-                provolatile, proisstrict, prosecdef, proleakproof, proparallel, procost, proconfig)),
+                provolatile, proisstrict, prosecdef, proleakproof, proparallel, procost,
+                nullif(array_remove(proconfig, {schema}.lent_path(proconfig)), '{}'))),
             (': privileges', {schema}.privileges(coalesce(proacl, acldefault('f', proowner))))
         ) AS p(aspect, state)
       WHERE oid = id;

@@ -35,6 +35,7 @@ END $$;
 CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   PERFORM {schema}.set_muted(is_muted), {schema}.relax_domains(is_muted);
+  IF is_muted THEN PERFORM {schema}.lend_paths(NULL, NULL); ELSE PERFORM {schema}.remove_lent_paths(); END IF;
 END $$;
 
 -- Before the schema is dropped.

@@ -1,0 +1,138 @@
+-- An apply worker has an empty search_path, and from version 17 on so has an index build. While a cluster subscribes, a
+-- function that they call and that seems to need a path is therefore lent one. Such a path ends with pg_pgleap, which
+-- no schema can be named, so nothing else has to be stored. agent/src/definitions/queries.rs removes it too.
+
+CREATE FUNCTION {schema}.lent_path(config text[]) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+  SELECT setting FROM unnest(config) AS setting WHERE setting ~ '^search_path=.*, pg_pgleap$'
+$$;
+
+CREATE FUNCTION {schema}.unquoted(word text) RETURNS name LANGUAGE sql IMMUTABLE AS $$
+  SELECT CASE WHEN word ^@ '"' THEN replace(left(substr(word, 2), -1), '""', '"') ELSE lower(word) END::name
+$$;
+
+-- Whether a constraint, index, partition key or generated column uses this function or operator.
+CREATE FUNCTION {schema}.runs_for_rows(class oid, id oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN EXISTS (
+    WITH RECURSIVE caller(of_class, object) AS (
+      SELECT class, id
+      UNION SELECT classid, objid FROM caller JOIN pg_depend ON (refclassid, refobjid) = (of_class, object)
+      WHERE of_class IN ('pg_proc'::regclass, 'pg_operator'::regclass)
+    )
+    SELECT FROM caller
+    WHERE of_class IN ('pg_constraint'::regclass, 'pg_class'::regclass) OR of_class = 'pg_attrdef'::regclass AND (
+      SELECT a.attgenerated <> '' FROM pg_attrdef d JOIN pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
+      WHERE d.oid = object
+    )
+  );
+END $$;
+
+-- Whether a function's text names a user's object without its schema, or calls a function that might. It is false if
+-- several other schemas have such a name, because each caller may then mean another object.
+CREATE FUNCTION {schema}.needs_path(body text, own_schema oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (
+    SELECT bool_and(is_clear) IS TRUE
+    FROM (
+      SELECT is_qualified OR bool_or(namespace = own_schema) OR count(DISTINCT namespace) = 1
+      FROM (
+          SELECT DISTINCT m[1] = '.', {schema}.unquoted(m[2])
+          FROM regexp_matches(body, '(\.?)((?:"[^"]*")+|(?:[\w$]|[^[:ascii:]])+|[-+*/<>=~!@#%^&|`?]+)', 'g') AS m
+        ) AS words(is_qualified, word),
+        LATERAL (
+          -- Languages 12 and 13 are internal and C.
+          SELECT oid, pronamespace, prolang > 13 FROM pg_proc WHERE proname = word
+          UNION ALL SELECT oid, typnamespace, false FROM pg_type WHERE typname = word
+          UNION ALL SELECT oid, own_schema, false FROM pg_operator WHERE oprname = word
+          UNION ALL SELECT oid, collnamespace, false FROM pg_collation WHERE collname = word
+          UNION ALL SELECT oid, cfgnamespace, false FROM pg_ts_config WHERE cfgname = word
+          UNION ALL SELECT oid, dictnamespace, false FROM pg_ts_dict WHERE dictname = word
+          OFFSET 0
+        ) AS named(id, namespace, has_text)
+      WHERE id >= 16384 AND (has_text OR NOT is_qualified) AND {schema}.is_replicated(namespace::regnamespace::text)
+      GROUP BY is_qualified, word
+    ) AS found(is_clear)
+  );
+END $$;
+
+-- The schemas that the function's owner has chosen: its own schema, unless others can create objects there; the path of
+-- the owner's last statement that names it; and the owner's default path. `entry` is not in table ddl yet.
+CREATE FUNCTION {schema}.path_for(of_name text, own_schema oid, owner oid, entry {schema}.ddl)
+RETURNS text LANGUAGE sql STABLE AS $$
+  WITH path(rank, list, role) AS (
+    SELECT 1, quote_ident(nspname), NULL::name FROM pg_namespace
+    WHERE oid = own_schema AND NOT EXISTS (
+      SELECT FROM aclexplode(nspacl) WHERE privilege_type = 'CREATE' AND grantee NOT IN (nspowner, owner)
+    )
+    UNION ALL (
+      SELECT 2, settings ->> 'search_path', role
+      FROM (SELECT (entry).* UNION ALL SELECT * FROM {schema}.ddl) AS d JOIN pg_authid r ON rolname = role
+      WHERE tag ~ '^CREATE (FUNCTION|INDEX)$| (TABLE|DOMAIN)$' AND {schema}.names_function(statement, of_name)
+        AND pg_has_role(r.oid, owner, 'USAGE')
+      ORDER BY at DESC LIMIT 1
+    )
+    UNION ALL
+    SELECT 3,
+      coalesce(
+        (
+          SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+          WHERE setting ^@ 'search_path=' AND setrole IN (0, owner)
+            AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+          ORDER BY setrole DESC, setdatabase DESC LIMIT 1
+        ),
+        '"$user", public'),
+      pg_get_userbyid(owner)
+  )
+  SELECT concat_ws(', ', string_agg(quote_ident(nspname), ', ' ORDER BY first), 'pg_temp, pg_pgleap')
+  FROM (
+    SELECT nspname, min(ARRAY[rank, at])
+    FROM path CROSS JOIN regexp_matches(list, '(?:"[^"]*")+|[^,\s]+', 'g') WITH ORDINALITY AS element(m, at)
+      JOIN pg_namespace ON nspname = coalesce(nullif({schema}.unquoted(m[1]), '$user'), role)
+    WHERE nspname !~ '^pg_' GROUP BY nspname
+  ) AS schemas(nspname, first)
+$$;
+
+CREATE FUNCTION {schema}.names_function(statement text, name text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT strpos(lower(statement), lower(name)) > 0
+    AND statement ~* ('\W' || regexp_replace(name, '([ -/:-@[-^`{-~])', '\\\1', 'g') || '\\?"?\s*\(')
+$$;
+
+-- NULL removes the lent path.
+CREATE FUNCTION {schema}.set_path(id oid, path text) RETURNS void LANGUAGE plpgsql
+SET pgleap.local = 'internal' SET session_replication_role = replica AS $$
+BEGIN
+  -- ALTER FUNCTION does not lock the function, whose owner may just have given it a path.
+  PERFORM FROM pg_proc
+  WHERE oid = id AND {schema}.lent_path(proconfig) IS DISTINCT FROM 'search_path=' || path
+    AND ({schema}.lent_path(proconfig) IS NOT NULL OR concat(proconfig) !~ '[{,"]search_path=')
+  FOR UPDATE;
+  IF NOT FOUND THEN RETURN; END IF;
+  EXECUTE format('ALTER FUNCTION %s %s', id::regprocedure, coalesce('SET search_path = ' || path, 'RESET search_path'));
+END $$;
+
+-- `entry` is the statement that is being replayed, if any. `upcoming` defines indexes that have yet to be built.
+CREATE FUNCTION {schema}.lend_paths(entry {schema}.ddl, upcoming text) RETURNS void
+LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN
+    SELECT p.oid AS id, proname, pronamespace, proowner, prosrc FROM pg_proc p
+    WHERE p.oid >= 16384 AND prolang > 13 AND prokind = 'f' AND pronamespace <> '{schema}'::regnamespace
+      AND CASE
+        WHEN concat(proconfig) ~ '[{,"]search_path=' THEN {schema}.lent_path(proconfig) IS NOT NULL
+          AND (entry.tag = 'ALTER SCHEMA' OR {schema}.names_function(entry.statement, proname))
+        WHEN provolatile = 'i' AND {schema}.names_function(upcoming, proname) THEN true
+        WHEN prorettype <> 'trigger'::regtype THEN {schema}.runs_for_rows(p.tableoid, p.oid)
+      END
+  LOOP
+    CONTINUE WHEN NOT {schema}.is_replicated(one.pronamespace::regnamespace::text)
+      OR NOT {schema}.needs_path(one.prosrc, one.pronamespace);
+    PERFORM {schema}.set_path(one.id, {schema}.path_for(one.proname, one.pronamespace, one.proowner, entry));
+  END LOOP;
+END $$;
+
+CREATE FUNCTION {schema}.remove_lent_paths() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.set_path(oid, NULL) FROM pg_proc
+  WHERE oid >= 16384 AND prokind = 'f' AND proconfig::text LIKE '%pg_pgleap%';
+END $$;
