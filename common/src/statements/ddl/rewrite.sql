@@ -138,6 +138,7 @@ CREATE FUNCTION {schema}.rewrite_alter_table(
 ) LANGUAGE plpgsql AS $$
 DECLARE
   rewritten oid[] := ARRAY(SELECT key::oid FROM jsonb_each_text(rewrites) WHERE value::int & 6 <> 0);
+  conversion constant text := '^(.*\mALTER\M.*\mTYPE\M.*\mUSING\M)(.*)$';
   one record;
   added record;
   expression text[];
@@ -158,6 +159,11 @@ BEGIN
           FROM pg_partitioned_table WHERE partrelid = root
         ),
         one.action ->> 'statement'));
+    -- The subscriber lacks temporary functions. It needs no conversion, because the rows follow.
+    IF rewritten <> '{}' AND one.action ->> 'statement' ~* '\mpg_temp' AND one.action ->> 'outline' ~* conversion THEN
+      parts[cardinality(parts)] := {schema}.replace_part(one.action, conversion, ' NULL');
+      copy := ARRAY(SELECT unnest(copy) UNION SELECT unnest(rewritten));
+    END IF;
     SELECT a.attidentity, d.adbin IS NOT NULL AS has_default, coalesce(d.adbin, t.typdefaultbin)::text AS expression
       INTO added
     FROM pg_attribute a
@@ -193,6 +199,18 @@ CREATE FUNCTION {schema}.with_descendants(root oid) RETURNS oid[] LANGUAGE sql S
   SELECT array_agg(id)
   FROM family
 $$;
+
+-- A sequence's position is copied only in a switchover, so on the subscriber it may be outside the new bounds. Returns
+-- the statement with the publisher's position, or NULL.
+CREATE FUNCTION {schema}.with_restart(source jsonb, relations oid[]) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  sequences oid[] := ARRAY(SELECT seqrelid FROM pg_sequence WHERE seqrelid = ANY (relations));
+  last bigint;
+BEGIN
+  IF cardinality(sequences) <> 1 OR source ->> 'outline' ~* '\m(RESTART|ADD)\M|,' THEN RETURN NULL; END IF;
+  EXECUTE format('SELECT last_value FROM %s', sequences[1]::regclass) INTO last;
+  RETURN (source ->> 'statement') || E'\nRESTART ' || last;
+END $$;
 
 -- Whether a statement may refer to a temporary table of this session.
 CREATE FUNCTION {schema}.names_temporary_table(statement text) RETURNS boolean LANGUAGE sql STABLE AS $$
@@ -337,6 +355,9 @@ BEGIN
   IF tag = 'CREATE TABLE' AND source ->> 'outline' ~* '^CREATE\s+UNLOGGED\M.*\mPARTITION\s+BY\M' THEN
     statements := statements
       || {schema}.replace_part(source || jsonb_build_object('statement', statements[1]), '^(CREATE\s+)(UNLOGGED)', '');
+  END IF;
+  IF tag IN ('ALTER SEQUENCE', 'ALTER TABLE') AND source ->> 'outline' ~* '\m(MINVALUE|MAXVALUE|AS)\M' THEN
+    statements := statements || {schema}.with_restart(source, relations);
   END IF;
   statements := array_remove(statements, NULL);
 END $$;
