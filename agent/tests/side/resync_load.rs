@@ -233,6 +233,14 @@ fn load_that_cannot_complete_shows_why() {
         throttle(&pair, Side::New, 0);
         let error = resync(&pair, Side::New, &["s.m"]).await.unwrap_err();
         assert!(error.evidence.concat().contains("changes made during its load"), "{error:?}");
+
+        hold_load(&pair, Side::New, "s.m").await;
+        set_facts(&pair, r#"{"interrupted_loads": 9}"#);
+        pair.new.sql("app", &format!("SELECT pg_terminate_backend(pid) FROM {TAG}.loaders(NULL) AS pid"));
+        throttle(&pair, Side::New, 0);
+        let failed = "outcome ~ 'interrupted 10 times' AND outcome !~ 'its agent stopped'";
+        let failed = format!("SELECT count(*) FROM {TAG}.ddl WHERE {failed}");
+        eventually("the failure", async || pair.new.sql("app", &failed).trim() == "1").await;
         complete(&pair, Side::New, "s.m").await;
     });
 }

@@ -5,7 +5,8 @@
 --
 --   due      The table is in state `s` at a position that is never reached. Its changes are skipped, and no
 --            worker starts.
---   started  The same, while an agent loads it. A load that is interrupted starts again with step `stale`.
+--   started  The same, while an agent loads it. A load that is interrupted starts again with step `stale`,
+--            up to the limits of `abort_load`.
 --   done     The table is in state `f`, from which a worker continues with the slot of the load's snapshot.
 
 -- A worker copies a smaller table at once, and several of them at a time.
@@ -84,7 +85,7 @@ DECLARE
   origins int := coalesce(current_setting('max_active_replication_origins', true),
     current_setting('max_replication_slots'));
 BEGIN
-  PERFORM {schema}.make_stale(relation) FROM {schema}.load_task(token, 'started');
+  PERFORM {schema}.abort_load(token, NULL);
   UPDATE {schema}.ddl d SET facts = d.facts || '{"load": "started"}' FROM {schema}.load_task(token, 'due') AS t
   WHERE d.id = t.id AND d.facts ->> 'token' = token RETURNING t.relation INTO of_table;
   IF NOT FOUND THEN RETURN; END IF;
@@ -154,19 +155,29 @@ BEGIN
   PERFORM pg_replication_origin_advance({schema}.sync_origin(of_table), at::pg_lsn);
 END $$;
 
--- Starts the table again, if its load is in this state. `reason` is NULL after an interruption. DDL may explain another
--- error, but not three times.
+-- Starts the table again, if its load is in this state. `reason` is NULL after an interruption, whose error the agent
+-- may have stored in the fact `interruption`. DDL may explain another error, but not three times.
 CREATE FUNCTION {schema}.abort_load(token text, reason text, state text DEFAULT 'started')
 RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE
+  max_failures constant int := 3;
+  max_interruptions constant int := 10;
   task record;
   failed int;
+  interrupted int;
 BEGIN
   SELECT * INTO task FROM {schema}.load_task(token, state);
   IF NOT FOUND THEN RETURN; END IF;
   failed := coalesce((task.facts -> 'failed_loads')::int, 0) + (reason IS NOT NULL)::int;
-  PERFORM {schema}.make_stale(task.relation, jsonb_build_object('failed_loads', failed % 3));
-  PERFORM {schema}.fail_task(task.id, reason) WHERE failed = 3;
+  interrupted := coalesce((task.facts -> 'interrupted_loads')::int, 0) + (reason IS NULL)::int;
+  IF failed < max_failures AND interrupted < max_interruptions THEN
+    PERFORM {schema}.make_stale(task.relation,
+      jsonb_build_object('failed_loads', failed, 'interrupted_loads', interrupted, 'interruption', NULL));
+    RETURN;
+  END IF;
+  PERFORM {schema}.make_stale(task.relation, '{"failed_loads": 0, "interrupted_loads": 0, "interruption": null}');
+  PERFORM {schema}.fail_task(task.id, coalesce(reason, format('its load was interrupted %s times: %s', interrupted,
+    coalesce(task.facts ->> 'interruption', 'the subscriber or its agent stopped'))));
 END $$;
 
 -- The sessions that load a table, or any table if that is NULL.
