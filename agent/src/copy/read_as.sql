@@ -1,10 +1,15 @@
 -- The planner evaluates constant function calls in a table's indexes and statistics, so a query must not be planned as
 -- superuser. validate/reader.rs explains the checks. A standby cannot create temporary functions, so these
 -- are permanent.
+--
+-- A function of the table's owner would make its REASSIGN OWNED or DROP ROLE fail. So it belongs to a role of pgleap
+-- that is a member of that owner, and has no other privilege.
 DO $do$
 DECLARE
   name text;
-  owner oid;
+  prefix text := (parse_ident(current_setting('pgleap.schema')))[1] || '_read_';
+  owner record;
+  reader text;
   grantee regrole;
 BEGIN
   FOR name IN
@@ -13,11 +18,25 @@ BEGIN
   LOOP
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
-  FOR owner IN
-    SELECT DISTINCT relowner FROM pg_class
-    WHERE oid >= 16384 AND relkind IN ('r', 'm') AND current_setting('pgleap.wanted')::boolean
+  FOR name IN SELECT oid::regrole FROM pg_authid r
+    WHERE starts_with(rolname, prefix) AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
   LOOP
-    name := format('%s.read_as_%s', current_setting('pgleap.schema'), owner);
+    EXECUTE 'DROP ROLE IF EXISTS ' || name;
+  END LOOP;
+  FOR owner IN
+    SELECT oid AS id, rolname, rolsuper, rolbypassrls FROM pg_authid
+    WHERE oid IN (SELECT relowner FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'm'))
+      AND current_setting('pgleap.wanted')::boolean
+  LOOP
+    name := format('%s.read_as_%s', current_setting('pgleap.schema'), owner.id);
+    -- Only a superuser can reassign a superuser's objects, and a predefined role cannot be dropped.
+    IF owner.rolsuper OR owner.id < 16384 THEN
+      reader := owner.rolname;
+    ELSE
+      reader := (SELECT prefix || oid || '_' || owner.id FROM pg_database WHERE datname = current_database());
+      EXECUTE format('CREATE ROLE %I %s IN ROLE %I',
+        reader, CASE WHEN owner.rolbypassrls THEN 'BYPASSRLS' END, owner.rolname);
+    END IF;
     EXECUTE format($create$CREATE FUNCTION %s(shape anyelement, query text, low tid, high tid)
       RETURNS SETOF anyelement LANGUAGE plpgsql SECURITY DEFINER AS $$
       BEGIN
@@ -27,15 +46,13 @@ BEGIN
           RAISE insufficient_privilege USING MESSAGE = 'this function was altered, or called by another role';
         END IF;
         RETURN QUERY EXECUTE query USING low, high;
-      END $$ $create$, name, owner);
+      END $$ $create$, name, quote_ident(reader)::regrole::oid);
     -- REVOKE also removes the dependencies that default privileges have recorded.
     FOR grantee IN SELECT DISTINCT a.grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) AS a
       WHERE oid = name::regproc AND a.grantee NOT IN (0, 10)
     LOOP
       EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', name, grantee);
     END LOOP;
-    -- See `drop_unused_readers` for why the owner has no dependency.
-    UPDATE pg_proc SET proowner = owner, proacl = ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]
-    WHERE oid = name::regproc;
+    EXECUTE format('REVOKE ALL ON FUNCTION %1$s FROM PUBLIC; ALTER FUNCTION %1$s OWNER TO %2$I', name, reader);
   END LOOP;
 END $do$

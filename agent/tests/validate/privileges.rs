@@ -94,10 +94,11 @@ fn reader_of_a_copy_serves_only_superusers_and_only_as_the_owner() {
              CREATE TABLE t (); ALTER TABLE t OWNER TO app; SET pgleap.schema = tag; SET pgleap.wanted = on;\n", include_str!("../../src/copy/read_as.sql")));
     let function = server.sql("postgres", "SELECT 'tag.read_as_' || 'app'::regrole::oid");
     for (before, expected) in [
-        (String::new(), "runs as app"),
+        (String::new(), "runs as tag_read_"),
         ("SET ROLE other".to_owned(), "permission denied for function"),
         (format!("GRANT EXECUTE ON FUNCTION {function} TO other; SET ROLE other"), "called by another role"),
-        (format!("SET ROLE app; ALTER FUNCTION {function} SECURITY INVOKER; RESET ROLE"), "was altered"),
+        (format!("SET ROLE app; ALTER FUNCTION {function} SECURITY INVOKER"), "must be owner"),
+        (format!("ALTER FUNCTION {function} SECURITY INVOKER"), "was altered"),
     ] {
         let sql = format!(
             "{before}; SELECT 'runs as ' || {function}(NULL::name, 'SELECT current_user', NULL, NULL)"
@@ -108,4 +109,9 @@ fn reader_of_a_copy_serves_only_superusers_and_only_as_the_owner() {
             "{before}: {output:?}"
         );
     }
+    server.sql(
+        "postgres",
+        "GRANT app TO other; SET ROLE other; REASSIGN OWNED BY app TO other; RESET ROLE; DROP ROLE app",
+    );
+    server.run("pg_dump", &["postgres"]);
 }

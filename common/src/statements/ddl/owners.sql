@@ -176,7 +176,24 @@ BEGIN
   END LOOP;
 END $$;
 
--- The agent reads tables through functions that belong to their owners. No dependency records that: it would make
+-- Drops the roles of agent/src/copy/read_as.sql that an agent has left behind, unless another database needs them.
+CREATE FUNCTION {schema}.drop_reader_roles() RETURNS void LANGUAGE plpgsql SET session_replication_role = replica AS $$
+DECLARE name text;
+BEGIN
+  FOR name IN SELECT oid::regprocedure FROM pg_proc
+    WHERE pronamespace = '{schema}'::regnamespace AND proname ~ '^read_as_'
+  LOOP
+    EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
+  END LOOP;
+  FOR name IN SELECT oid::regrole FROM pg_authid r
+    WHERE starts_with(rolname, {schema_name} || '_read_')
+      AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
+  LOOP
+    EXECUTE 'DROP ROLE IF EXISTS ' || name;
+  END LOOP;
+END $$;
+
+-- The agent compares tables through functions that belong to their owners. No dependency records that: it would make
 -- DROP ROLE fail, and REASSIGN OWNED by anyone but a superuser. pg_dump fails at a function whose owner is gone, so
 -- this drops those. DROP OWNED usually precedes DROP ROLE, so it also takes those of roles that no longer own a table.
 CREATE FUNCTION {schema}.drop_unused_readers(after_drop_owned boolean) RETURNS void LANGUAGE plpgsql
@@ -186,6 +203,7 @@ BEGIN
   FOREACH name IN ARRAY ARRAY(
     SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
     WHERE (proname ~ '^read_as_' AND nspname = {schema_name} OR proname ~ '^pgleap_read' AND nspname ~ '^pg_temp_')
+      AND NOT EXISTS (SELECT FROM pg_shdepend WHERE (classid, objid, refobjid) = (p.tableoid, p.oid, proowner))
       AND proowner >= 16384 AND NOT EXISTS (SELECT FROM pg_authid r WHERE r.oid = proowner
         AND (NOT after_drop_owned OR EXISTS (SELECT FROM pg_class WHERE relowner = r.oid AND relkind IN ('r', 'm')))))
   LOOP

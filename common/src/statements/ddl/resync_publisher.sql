@@ -192,4 +192,5 @@ BEGIN
     PERFORM pg_sleep(0.1);
   END LOOP;
   PERFORM pg_drop_replication_slot(slot_name) FROM {schema}.sync_slots();
+  PERFORM {schema}.drop_reader_roles();
 END $$;
