@@ -166,3 +166,19 @@ fn forced_row_security_is_suspended_for_the_apply_worker_only() {
         crate::support::eventually("the refusal", is_refused).await;
     });
 }
+
+#[test]
+fn lent_search_path_has_no_schema_in_which_others_can_create() {
+    scenario("replay::lent_search_path_has_no_schema_in_which_others_can_create", async || {
+        let pair = Pair::new(15, 18).await;
+        let create = "CREATE SCHEMA lent; SET search_path = lent; CREATE TABLE m (id int PRIMARY KEY); \
+            CREATE FUNCTION ok() RETURNS bool LANGUAGE sql AS 'SELECT count(*) >= 0 FROM m'; \
+            ALTER TABLE m ADD CHECK (ok())";
+        for (statement, is_lent) in [(create, true), ("GRANT CREATE ON SCHEMA lent TO client", false)] {
+            pair.old.sql("app", statement);
+            arrived(&pair, Side::Old, statement);
+            let path = pair.new.sql("app", "SELECT proconfig FROM pg_proc WHERE proname = 'ok'");
+            assert_eq!(path.contains("lent"), is_lent, "{path}");
+        }
+    });
+}

@@ -252,7 +252,7 @@ BEGIN
     PERFORM {schema}.relax_domains(true) WHERE NEW.tag = 'ALTER DOMAIN';
   END IF;
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
-  PERFORM {schema}.lend_paths(NEW, NULL) WHERE NEW.tag ~ '^(CREATE|ALTER) ';
+  PERFORM {schema}.lend_paths(NEW, NULL) WHERE NEW.tag ~ '^(CREATE|ALTER) |SCHEMA|OWNED' OR NEW.statement ~* 'SCHEMA';
   PERFORM {schema}.after_replay(NEW.facts);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   PERFORM {schema}.watch_forced(ARRAY[{schema}.relation(t)]) FROM jsonb_array_elements(NEW.facts -> 'tables') AS t

@@ -55,15 +55,29 @@ BEGIN
   );
 END $$;
 
--- The schemas that the function's owner has chosen: its own schema, unless others can create objects there; the path of
--- the owner's last statement that names it; and the owner's default path. `entry` is not in table ddl yet.
+-- Whether only roles with this owner's privileges can put code into the schema. Any other could overload a name, and so
+-- have its code run as the owner of a table, who may be a superuser.
+CREATE FUNCTION {schema}.is_trusted_schema(id oid, owner oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN NOT EXISTS (
+    SELECT
+    FROM (
+      SELECT nspowner FROM pg_namespace WHERE oid = id
+      UNION SELECT grantee FROM pg_namespace n, aclexplode(nspacl) WHERE n.oid = id AND privilege_type = 'CREATE'
+      UNION SELECT proowner FROM pg_proc WHERE oid >= 16384 AND pronamespace = id
+      UNION SELECT oprowner FROM pg_operator WHERE oid >= 16384 AND oprnamespace = id
+    ) AS author(role) JOIN pg_database ON datname = current_database()
+    WHERE role = 0
+      OR NOT pg_has_role(CASE role WHEN to_regrole('pg_database_owner') THEN datdba ELSE role END, owner, 'USAGE')
+  );
+END $$;
+
+-- The trusted ones of these schemas: the function's own, those in the path of its owner's last statement that names it,
+-- and those in the owner's default path. `entry` is not in table ddl yet.
 CREATE FUNCTION {schema}.path_for(of_name text, own_schema oid, owner oid, entry {schema}.ddl)
 RETURNS text LANGUAGE sql STABLE AS $$
   WITH path(rank, list, role) AS (
-    SELECT 1, quote_ident(nspname), NULL::name FROM pg_namespace
-    WHERE oid = own_schema AND NOT EXISTS (
-      SELECT FROM aclexplode(nspacl) WHERE privilege_type = 'CREATE' AND grantee NOT IN (nspowner, owner)
-    )
+    SELECT 1, quote_ident(nspname), NULL::name FROM pg_namespace WHERE oid = own_schema
     UNION ALL (
       SELECT 2, settings ->> 'search_path', role
       FROM (SELECT (entry).* UNION ALL SELECT * FROM {schema}.ddl) AS d JOIN pg_authid r ON rolname = role
@@ -83,12 +97,12 @@ RETURNS text LANGUAGE sql STABLE AS $$
         '"$user", public'),
       pg_get_userbyid(owner)
   )
-  SELECT concat_ws(', ', string_agg(quote_ident(nspname), ', ' ORDER BY first), 'pg_temp, pg_pgleap')
+  SELECT string_agg(quote_ident(nspname), ', ' ORDER BY first) || ', pg_temp, pg_pgleap'
   FROM (
     SELECT nspname, min(ARRAY[rank, at])
     FROM path CROSS JOIN regexp_matches(list, '(?:"[^"]*")+|[^,\s]+', 'g') WITH ORDINALITY AS element(m, at)
-      JOIN pg_namespace ON nspname = coalesce(nullif({schema}.unquoted(m[1]), '$user'), role)
-    WHERE nspname !~ '^pg_' GROUP BY nspname
+      JOIN pg_namespace n ON nspname = coalesce(nullif({schema}.unquoted(m[1]), '$user'), role)
+    WHERE nspname !~ '^pg_' GROUP BY nspname HAVING {schema}.is_trusted_schema(min(n.oid), owner)
   ) AS schemas(nspname, first)
 $$;
 
@@ -113,21 +127,24 @@ END $$;
 -- `entry` is the statement that is being replayed, if any. `upcoming` defines indexes that have yet to be built.
 CREATE FUNCTION {schema}.lend_paths(entry {schema}.ddl, upcoming text) RETURNS void
 LANGUAGE plpgsql SET enable_seqscan = off AS $$
-DECLARE one record;
+DECLARE
+  -- The trusted schemas may have changed.
+  reviews_all boolean := entry.tag IS NULL OR concat(entry.tag, entry.statement) ~* 'SCHEMA|OWNED';
+  one record;
 BEGIN
   FOR one IN
     SELECT p.oid AS id, proname, pronamespace, proowner, prosrc FROM pg_proc p
     WHERE p.oid >= 16384 AND prolang > 13 AND prokind = 'f' AND pronamespace <> '{schema}'::regnamespace
       AND CASE
         WHEN concat(proconfig) ~ '[{,"]search_path=' THEN {schema}.lent_path(proconfig) IS NOT NULL
-          AND (entry.tag = 'ALTER SCHEMA' OR {schema}.names_function(entry.statement, proname))
+          AND (reviews_all OR {schema}.names_function(entry.statement, proname))
         WHEN provolatile = 'i' AND {schema}.names_function(upcoming, proname) THEN true
         WHEN prorettype <> 'trigger'::regtype THEN {schema}.runs_for_rows(p.tableoid, p.oid)
       END
   LOOP
-    CONTINUE WHEN NOT {schema}.is_replicated(one.pronamespace::regnamespace::text)
-      OR NOT {schema}.needs_path(one.prosrc, one.pronamespace);
-    PERFORM {schema}.set_path(one.id, {schema}.path_for(one.proname, one.pronamespace, one.proowner, entry));
+    CONTINUE WHEN NOT {schema}.is_replicated(one.pronamespace::regnamespace::text);
+    PERFORM {schema}.set_path(one.id, CASE WHEN {schema}.needs_path(one.prosrc, one.pronamespace)
+      THEN {schema}.path_for(one.proname, one.pronamespace, one.proowner, entry) END);
   END LOOP;
 END $$;
 
