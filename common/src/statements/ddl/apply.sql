@@ -205,7 +205,8 @@ BEGIN
     PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
     PERFORM {schema}.relax_domains(false) WHERE NEW.tag = 'ALTER DOMAIN';
     -- The user's path would take the lent one's position among the settings.
-    PERFORM {schema}.remove_lent_paths() WHERE NEW.tag ~ '^ALTER (FUNCTION|ROUTINE)$' AND NEW.statement ~* 'search_path';
+    PERFORM {schema}.remove_lent_paths()
+    WHERE NEW.tag ~ '^ALTER (FUNCTION|ROUTINE)$' AND NEW.statement ~* 'search_path';
     BEGIN
       IF NEW.facts ? 'named' AND NEW.tag <> 'DROP USER MAPPING'
         AND EXISTS (

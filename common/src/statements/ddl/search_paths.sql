@@ -83,7 +83,8 @@ RETURNS text LANGUAGE sql STABLE AS $$
       FROM (SELECT (entry).* UNION ALL SELECT * FROM {schema}.ddl) AS d JOIN pg_authid r ON rolname = role
       WHERE tag ~ '^CREATE (FUNCTION|INDEX)$| (TABLE|DOMAIN)$' AND {schema}.names_function(statement, of_name)
         AND pg_has_role(r.oid, owner, 'USAGE')
-      ORDER BY at DESC LIMIT 1
+      -- Other schemas may have a function with the same name.
+      ORDER BY strpos(concat(statement, settings ->> 'search_path'), own_schema::regnamespace::text) = 0, at DESC LIMIT 1
     )
     UNION ALL
     SELECT 3,
