@@ -18,8 +18,8 @@ SELECT json_build_object(
 FROM pg_class c
   JOIN pg_namespace n ON n.oid = relnamespace,
   LATERAL (
-    SELECT array_agg(attname::text ORDER BY attnum), array_agg(atttypid), bool_or(a.attgenerated <> '')
-    FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND a.attgenerated <> 'v'
+    SELECT array_agg(attname::text ORDER BY attnum), array_agg(atttypid), bool_or(@attgenerated(a) <> '')
+    FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND @attgenerated(a) <> 'v'
   ) AS attributes(columns, types, has_generated),
   LATERAL (
     WITH RECURSIVE part(id) AS (

@@ -21,7 +21,7 @@ pub async fn describe(snapshot: &Snapshot, request: &PieceRequest) -> Result<Sou
     last_value(&session, "SAVEPOINT describe; SET LOCAL lock_timeout = '2s'; SET LOCAL enable_seqscan = off")
         .await?;
     let rows = session
-        .fetch(&session.dialect(include_str!("describe.sql")), &[&request.schema, &request.table])
+        .fetch(&session.expand(include_str!("describe.sql")), &[&request.schema, &request.table])
         .await;
     last_value(&session, "ROLLBACK TO describe; RELEASE describe").await?;
     let context = || format!("could not find it on node {}", snapshot.node.name);

@@ -118,7 +118,7 @@ async fn read_all(
     all: &mut Definitions,
 ) -> Result<()> {
     for query in queries {
-        let sql = format!("{} {}", session.dialect(SCOPE), session.dialect(query.sql));
+        let sql = format!("{} {}", session.expand(SCOPE), session.expand(query.sql));
         let rows = session.query(&sql, parameters).await;
         let rows = rows.with_context(|| {
             let place = if database.is_empty() {

@@ -130,20 +130,20 @@ impl Activity {
 
 /// The type is read as bytes, because pg_partman 4 leaves that of its workers uninitialized.
 const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), coalesce(datname::text, ''), \
-    coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, leader_pid, \
+    coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, @leader_pid(pg_stat_activity), \
     backend_xid IS NOT NULL, coalesce(host(client_addr), '') FROM pg_stat_activity WHERE pid IS NOT NULL";
 
 /// Prepares the statements of [`evict`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
     let both =
-        futures::future::try_join(session.ready(&session.dialect(ACTIVITY)), session.ready(TERMINATE)).await;
+        futures::future::try_join(session.ready(&session.expand(ACTIVITY)), session.ready(TERMINATE)).await;
     both.map(drop).with_context(|| "could not prepare to terminate client sessions")
 }
 
 /// All processes in `pg_stat_activity`, by process id.
 pub(crate) async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity>> {
     let rows = session
-        .fetch(&session.dialect(ACTIVITY), &[])
+        .fetch(&session.expand(ACTIVITY), &[])
         .await
         .with_context(|| "could not read pg_stat_activity")?;
     let read = |row: &tokio_postgres::Row| Activity {

@@ -156,7 +156,7 @@ SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L%s%s)
     ELSE (SELECT 'FOR TABLE ' || string_agg(format('ONLY %I.%I', schemaname, tablename), ', ') FROM pg_publication_tables t
       WHERE t.pubname = p.pubname AND schemaname !~ '^pgleap_') END,
   concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE WHEN pubdelete THEN 'delete' END,
-    CASE WHEN pubtruncate THEN 'truncate' END), CASE WHEN p.pubviaroot THEN ', publish_via_partition_root = true' END,
+    CASE WHEN pubtruncate THEN 'truncate' END), CASE WHEN @pubviaroot(p) THEN ', publish_via_partition_root = true' END,
   CASE WHEN to_jsonb(p) ->> 'pubgencols' = 's' THEN ', publish_generated_columns = stored' END), false
 FROM pg_publication p WHERE puballtables AND pubname !~ '^pgleap_' ORDER BY 1";
 
@@ -177,11 +177,11 @@ WHERE f.contype = 'f' ORDER BY 1";
 const GENERATED_IDENTITY: &str = "\
 SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
-  AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attgenerated <> '')
+  AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> '')
   AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
     AND (i.indisprimary OR i.indisreplident AND c.relreplident = 'i')
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
-      AND a.attgenerated <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
+      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
 ORDER BY 1";
 
 /// Columns whose types pg_upgrade refuses (pg_upgrade/check.c, `data_types_usage_checks`, and the
@@ -189,7 +189,7 @@ ORDER BY 1";
 /// catalogs, whose columns differ, and types that were removed or changed their format. Domains, arrays,
 /// rows and ranges of these types count, too.
 const REFUSED_COLUMNS: &str = "\
-WITH RECURSIVE holds (part, whole) AS MATERIALIZED (
+WITH RECURSIVE holds (part, whole) AS @materialized() (
   SELECT typbasetype, oid FROM pg_catalog.pg_type WHERE typtype = 'd'
   UNION ALL SELECT typelem, oid FROM pg_catalog.pg_type WHERE typtype = 'b' AND typelem <> 0
   UNION ALL SELECT rngsubtype, rngtypid FROM pg_catalog.pg_range
@@ -226,7 +226,7 @@ WHERE a.attoptions IS NOT NULL AND a.attnum > 0 AND NOT a.attisdropped AND c.rel
 /// The first [`MAX_LISTED`] names of a query, and how many more there are.
 pub(super) async fn names(session: &Session, statement: &'static str) -> Result<Vec<String>> {
     let rows = session
-        .query(&*session.dialect(statement), &[])
+        .query(&session.expand(statement), &[])
         .await
         .with_context(|| format!("could not run query {statement}"))?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();
@@ -240,7 +240,7 @@ pub(super) async fn names(session: &Session, statement: &'static str) -> Result<
 /// column is whether that statement rewrites the table.
 async fn with_fixes(session: &Session, statement: &'static str) -> Result<(Vec<String>, Vec<CureFacts>)> {
     let rows = session
-        .query(&*session.dialect(statement), &[])
+        .query(&session.expand(statement), &[])
         .await
         .with_context(|| format!("could not run query {statement}"))?;
     let mut names: Vec<String> = rows.iter().take(MAX_LISTED).map(|row| row.get(0)).collect();

@@ -186,7 +186,7 @@ async fn plan(
         "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; {}; \
          CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
          AS {}; ALTER FUNCTION pg_temp.pgleap_plan(text, text, text) OWNER TO {}",
-        session.dialect("SET LOCAL plan_cache_mode = force_generic_plan"),
+        session.expand("@generic_plans(SET LOCAL)"),
         literal(PLAN),
         ident(&statement.role)
     );

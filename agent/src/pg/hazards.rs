@@ -62,7 +62,7 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     let mut hazards = Vec::new();
     for (_, query, effect, fix) in kinds.into_iter().filter(|(applies, ..)| *applies) {
         let rows = session
-            .query(&*session.dialect(query), &[])
+            .query(&session.expand(query), &[])
             .await
             .with_context(|| "could not check for replication hazards")?;
         let objects = rows.iter().map(|row| row.get::<_, &str>(0));
@@ -91,7 +91,7 @@ WITH RECURSIVE tables AS (
   SELECT c.oid, n.nspname, c.relname, c.relreplident, coalesce(bool_or(i.indisprimary AND i.indimmediate), false) AS is_primary,
     coalesce(bool_or(i.indisreplident AND i.indimmediate), false) AS is_identity,
     coalesce(bool_or(i.indisprimary AND NOT i.indimmediate), false) AS is_deferrable,
-    min((SELECT min(a.attname::text) FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attgenerated <> ''
+    min((SELECT min(a.attname::text) FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> ''
       AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
       FILTER (WHERE i.indimmediate AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END) AS generated
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -99,7 +99,7 @@ WITH RECURSIVE tables AS (
   WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 GROUP BY 1, 2, 3, 4),
 columns AS (
   SELECT a.attrelid, a.attnum, a.attname, a.atttypid FROM tables c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
-  WHERE NOT c.is_primary AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''),
+  WHERE NOT c.is_primary AND a.attnum > 0 AND NOT a.attisdropped AND @attgenerated(a) = ''),
 parts AS (
   SELECT atttypid AS whole, atttypid AS part FROM columns
   UNION
@@ -140,7 +140,7 @@ FROM tables c LEFT JOIN (
 LEFT JOIN LATERAL (
   SELECT x.relname AS name, i.indisprimary AS is_primary FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
   WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AND i.indexprs IS NULL
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND (a.attgenerated <> '' OR NOT a.attnotnull)
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND (@attgenerated(a) <> '' OR NOT a.attnotnull)
       AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
   ORDER BY i.indisprimary DESC, i.indnkeyatts, x.relname LIMIT 1) k ON true
 WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd' THEN NOT c.is_primary WHEN 'i' THEN NOT c.is_identity
@@ -193,7 +193,7 @@ users AS (
   WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass
   UNION SELECT d.refobjid, a.attrelid, format('generated column %I', a.attname)
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
-  JOIN pg_catalog.pg_attribute a ON a.attrelid = f.adrelid AND a.attnum = f.adnum AND a.attgenerated <> ''
+  JOIN pg_catalog.pg_attribute a ON a.attrelid = f.adrelid AND a.attnum = f.adnum AND @attgenerated(a) <> ''
   WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass)
 SELECT format('%I.%I names %I, in %s of %I.%I', fn.nspname, p.proname, m.name, u.what, n.nspname, c.relname)
 FROM users u JOIN pg_catalog.pg_proc p ON p.oid = u.function JOIN pg_catalog.pg_namespace fn ON fn.oid = p.pronamespace
@@ -226,7 +226,7 @@ JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
 WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
   OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
     UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
-    WHERE a.attgenerated <> '') ORDER BY 1";
+    WHERE @attgenerated(a) <> '') ORDER BY 1";
 
 /// The ordinary roles that own a table or can create one, and can therefore add such code.
 pub const CODE_AUTHORS: &str = "\

@@ -62,7 +62,7 @@ pub async fn keep(
         || format!("could not list the tables without a usable replica identity in database \"{database}\"");
     let sql = format!(
         "SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u ORDER BY 2",
-        session.dialect(identity::UNUSABLE)
+        session.expand(identity::UNUSABLE)
     );
     let rows = session.query(&sql, &[]).await.with_context(context)?;
     let replace = identity::replace(publication);

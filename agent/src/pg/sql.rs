@@ -1,7 +1,6 @@
 //! SQL over the node's own unix socket, as its superuser. No credentials leave the host, because none are
 //! needed.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::ops::Deref;
@@ -65,7 +64,7 @@ impl Session {
     }
 
     /// See [`PgVersion::sql`].
-    pub fn dialect(&self, template: &'static str) -> Cow<'static, str> {
+    pub fn expand(&self, template: &'static str) -> String {
         self.version.sql(template)
     }
 

@@ -68,9 +68,9 @@ pub async fn read(session: &Session, table: &UnloggedTable) -> Result<Contents> 
     let name = format!("{}.{}", ident(&table.schema), ident(&table.name));
     let context = || format!("could not read unlogged table {name} in database \"{}\"", table.database);
     let sql = "SELECT ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped \
-        AND attgenerated = '' ORDER BY attname) FROM pg_class c WHERE oid = $1::text::regclass AND relpersistence = 'u'";
+        AND @attgenerated(pg_attribute) = '' ORDER BY attname) FROM pg_class c WHERE oid = $1::text::regclass AND relpersistence = 'u'";
     let columns: Vec<String> =
-        session.fetch_one(&session.dialect(sql), &[&name]).await.with_context(context)?.get(0);
+        session.fetch_one(&session.expand(sql), &[&name]).await.with_context(context)?.get(0);
     let list = columns.iter().map(|column| ident(column)).collect::<Vec<_>>().join(", ");
     let list = if list.is_empty() { list } else { format!("({list})") };
     let lines = session.copy_out(&format!("COPY {name} {list} TO STDOUT (FORMAT csv, FORCE_QUOTE *)")).await;

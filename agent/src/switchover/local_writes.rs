@@ -32,9 +32,9 @@ const MAX_TABLES: i64 = 20;
 macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
-            "WITH others AS MATERIALIZED (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name FROM pg_replication_origin \
+            "WITH others AS @materialized() (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name FROM pg_replication_origin \
                WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
-             found AS MATERIALIZED (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) WHEN 79 THEN substring(data FROM 10) END AS origin, ",
+             found AS @materialized() (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) WHEN 79 THEN substring(data FROM 10) END AS origin, ",
             $columns,
             " FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[] \
                  || CASE WHEN current_setting('server_version_num')::int >= 160000 AND NOT EXISTS (TABLE others) THEN '{origin, none}'::text[] END) \
@@ -74,7 +74,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     let context = || format!("could not check replication slot \"{slot}\" for local writes");
     let count_without = async |replaced: &str| {
         session
-            .fetch(&session.dialect(COUNT), &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
+            .fetch(&session.expand(COUNT), &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
             .await
             .with_context(context)
     };
@@ -128,7 +128,7 @@ pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Res
 pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
     let planned = database
         .session
-        .fetch(&database.session.dialect(COUNT), &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"])
+        .fetch(&database.session.expand(COUNT), &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"])
         .await;
     planned.map(drop).with_context(|| "could not prepare statements")
 }

@@ -23,7 +23,7 @@ const SCHEMA: &str = "pgleap_amcheck";
 const INDEXES: &str = "SELECT i.indexrelid::int8, n.nspname || '.' || x.relname, tn.nspname::text, t.relname::text, \
       pg_catalog.pg_relation_size(i.indexrelid), \
       CASE WHEN t.relispartition THEN (SELECT pg_catalog.array_agg(pn.nspname || '.' || p.relname) \
-        FROM pg_catalog.pg_partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> t.oid \
+        FROM @partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> t.oid \
         JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END \
     FROM pg_catalog.pg_index i \
     JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid AND x.relkind = 'i' AND x.relpersistence = 'p' \
@@ -94,7 +94,7 @@ pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIn
 async fn list(session: &Session, node: &Node, database: &str) -> Result<Vec<Index>> {
     let context = || format!("could not list the indexes of database \"{database}\" on node {}", node.name);
     let mut indexes = Vec::new();
-    for row in session.fetch(&session.dialect(INDEXES), &[]).await.with_context(context)? {
+    for row in session.fetch(&session.expand(INDEXES), &[]).await.with_context(context)? {
         let table = TableFacts {
             schema: row.try_get(2).with_context(context)?,
             table: row.try_get(3).with_context(context)?,

@@ -57,7 +57,7 @@ SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT pg_catalog.md5(string_agg(pg_catalog.quote_ident(a.attname), ',' ORDER BY a.attname::text COLLATE "C"))
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
   (SELECT array_agg(a.attname::text ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
-    WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated <> ''),
+    WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND @attgenerated(a) <> ''),
   c.reltuples::float8,
   CASE WHEN c.reltuples > 200000 THEN
     (SELECT s.histogram_bounds::text::text[] FROM pg_catalog.pg_stats s JOIN pg_catalog.pg_attribute a
@@ -69,7 +69,7 @@ SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT pg_catalog.md5(string_agg(pg_catalog.octet_length({NAME}) || ' ' || {NAME}, ',' ORDER BY {NAME} COLLATE "C"))
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
   CASE WHEN c.relispartition THEN
-    (SELECT array_agg(pn.nspname || '.' || p.relname) FROM pg_catalog.pg_partition_ancestors(c.oid) AS anc(relid)
+    (SELECT array_agg(pn.nspname || '.' || p.relname) FROM @partition_ancestors(c.oid) AS anc(relid)
       JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END
 FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -78,7 +78,7 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'pg_toast')
   AND ($1 = '' OR EXISTS (SELECT FROM published p WHERE p.oid = c.oid)
     OR (c.relispartition AND EXISTS (SELECT FROM published p
-      JOIN pg_catalog.pg_partition_ancestors(c.oid) AS anc(relid) ON p.oid = anc.relid)))
+      JOIN @partition_ancestors(c.oid) AS anc(relid) ON p.oid = anc.relid)))
 ORDER BY c.relpages DESC, 1, 2
 "#;
 
@@ -141,7 +141,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let floats = statement::FLOATS.iter().filter(|_| request.row_text & statement::BINARY_FLOATS != 0);
     let objects = Vec::from_iter(statement::OBJECTS.iter().chain(floats).map(u32::to_string)).join(",");
     let statement = lease
-        .dialect(TABLES)
+        .expand(TABLES)
         .replace(
             "{NAME}",
             if as_utf8 { "pg_catalog.convert_to(a.attname::text, 'UTF8')::text" } else { "a.attname::text" },

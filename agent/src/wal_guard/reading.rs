@@ -24,7 +24,7 @@ const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_las
       ELSE pg_current_wal_lsn() END)::text AS lsn, \
     least((SELECT redo_lsn FROM pg_control_checkpoint()), \
       (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
-    pg_size_bytes(current_setting('wal_keep_size')) AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
+    @wal_keep_bytes() AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
     (SELECT coalesce(max(extract(epoch FROM clock_timestamp() - xact_start)), 0)::bigint FROM pg_stat_activity \
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";
 /// A standby's copies of a primary's slots are left out: only the primary can drop them.
@@ -115,7 +115,7 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         names.extend(syncing.iter().map(|slot| slot.name.as_str()));
         rows = session.fetch(SLOTS, &[&names]).await.with_context(context)?;
     }
-    let server = session.fetch_one(&session.dialect(SERVER), &[&names]).await.with_context(context)?;
+    let server = session.fetch_one(&session.expand(SERVER), &[&names]).await.with_context(context)?;
     let role = role(session, node).await?;
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;

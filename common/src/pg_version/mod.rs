@@ -1,6 +1,6 @@
 //! What each major version of PostgreSQL can do.
 
-mod dialect;
+mod fragments;
 
 /// A major version, such as 15.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

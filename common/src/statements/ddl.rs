@@ -71,7 +71,7 @@ fn scripts() -> String {
 /// The settings of every function that is called from outside. The other functions rely on them.
 const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on SET array_nulls = on \
     SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off SET jit = off \
-    SET plan_cache_mode = force_generic_plan SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
+    @generic_plans(SET) SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
     SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
 
 /// For functions that write statements for the other major version, which has other keywords.
@@ -213,7 +213,12 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
          SET LOCAL session_replication_role = origin; \
          UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
         list_previous_with(subscriptions, true),
-        literal(&fill(script, schema, subscriptions).replace("{auto_resync}", "true"))
+        // That release supported no version that lacks a fragment's feature.
+        literal(
+            &PgVersion::NEWEST_TESTED
+                .sql(&fill(script, schema, subscriptions))
+                .replace("{auto_resync}", "true")
+        )
     )
 }
 

@@ -47,13 +47,13 @@ SELECT c.oid, n.nspname, c.relname, c.relreplident AS present,
   CASE WHEN k.is_primary THEN 'd' WHEN NOT g.generated THEN 'f' END AS wanted
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 CROSS JOIN LATERAL (SELECT current_setting('server_version_num')::int >= 180000 AND EXISTS (
-  SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attgenerated <> '') AS generated) g
+  SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> '') AS generated) g
 CROSS JOIN LATERAL (
   SELECT coalesce(bool_or(i.indisprimary), false) AS is_primary, coalesce(bool_or(i.indisreplident), false) AS is_identity
   FROM pg_catalog.pg_index i
   WHERE i.indrelid = c.oid AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL
     AND NOT (g.generated AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
-      AND a.attgenerated <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))) k
+      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))) k
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated ELSE false END";
 

@@ -82,9 +82,9 @@ impl PublishStep {
     async fn publication_state(&self, session: &Session, database: &str) -> Result<PublicationState> {
         // Where DDL is replicated, the publication lists its tables.
         let listed = identities::is_there(session, &self.0.publication).await?;
-        let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT pubviaroot \
+        let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT @pubviaroot(pg_publication) \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
-        let row = session.query_opt(&*session.dialect(sql), &[&self.0.publication, &listed]).await;
+        let row = session.query_opt(&session.expand(sql), &[&self.0.publication, &listed]).await;
         let row =
             row.with_context(|| format!("could not look up publications in database \"{database}\""))?;
         Ok(match row.map(|row| row.get(0)) {

@@ -12,7 +12,7 @@ use crate::pg::sql::Session;
 const MAX_SKIPPED_VALUES: i128 = 1_000_000;
 
 /// Sequences that fill columns of a table, or of a partitioned table that it belongs to.
-const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT relid::oid FROM pg_partition_ancestors($1::oid) AS a(relid)) \
+const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT relid::oid FROM @partition_ancestors($1::oid) AS a(relid)) \
      SELECT DISTINCT a.attname::text, s.oid, s.oid::regclass::text, q.seqincrement, \
        coalesce(pg_sequence_last_value(s.oid), q.seqstart - q.seqincrement) \
      FROM relations r JOIN pg_attribute a ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped \
@@ -33,7 +33,7 @@ pub(super) async fn advance(
     apply: bool,
 ) -> Result<()> {
     let context = || format!("could not advance the sequences of table {}", name_of(table));
-    for row in session.query(&*session.dialect(SEQUENCES), &[&relation]).await.with_context(context)? {
+    for row in session.query(&session.expand(SEQUENCES), &[&relation]).await.with_context(context)? {
         let (column, sequence, name): (&str, u32, &str) = (row.get(0), row.get(1), row.get(2));
         let (increment, last): (i64, i64) = (row.get(3), row.get(4));
         let Some(at) = table.columns.iter().position(|known| known == column) else { continue };

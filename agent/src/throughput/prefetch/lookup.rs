@@ -45,7 +45,7 @@ impl Lookup {
     pub async fn of(session: &Session, relation: &Relation) -> Result<Option<Lookup>> {
         let table = format!("{}.{}", ident(&relation.schema), ident(&relation.name));
         let rows = session
-            .fetch(&session.dialect(include_str!("lookup.sql")), &[&table])
+            .fetch(&session.expand(include_str!("lookup.sql")), &[&table])
             .await
             .with_context(|| format!("could not read the indexes of table {table}"))?;
         let Some(row) = rows.first() else { return Ok(None) };

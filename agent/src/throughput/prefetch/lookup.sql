@@ -20,7 +20,7 @@ indexes AS (
 keys AS (
   SELECT indexrelid, indkey[n] AS attnum, pg_get_indexdef(indexrelid, n + 1, false) AS expression,
     oprname = '@@' AS is_text_search, format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) AS operator,
-    coalesce(' COLLATE ' || nullif(indcollation[n], 0)::regcollation, '') AS sorting
+    coalesce(' COLLATE ' || @regcollation(nullif(indcollation[n], 0)), '') AS sorting
   FROM indexes, generate_series(0, indnkeyatts - 1) AS n,
     LATERAL (
       SELECT o.*

@@ -2,7 +2,7 @@
 
 -- One row for each DDL statement. It reaches the subscriber in order with the rows of its transaction.
 CREATE TABLE {schema}.ddl (
-  id uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+  id uuid PRIMARY KEY DEFAULT @random_uuid(),
   at timestamptz NOT NULL DEFAULT clock_timestamp(),
   role name NOT NULL DEFAULT current_user,
   tag text NOT NULL,
@@ -23,7 +23,7 @@ CREATE TABLE {schema}.by_hand (id uuid PRIMARY KEY);
 -- The contents of a table: a row with `columns`, rows with a batch in `present`, and a row with neither.
 -- Without `of_table`, `columns` is the name of a table that row_security.sql announces.
 CREATE TABLE {schema}.copied (
-  id uuid PRIMARY KEY DEFAULT gen_random_uuid(), of_schema name, of_table name, columns text[], present text[]
+  id uuid PRIMARY KEY DEFAULT @random_uuid(), of_schema name, of_table name, columns text[], present text[]
 );
 
 -- What the operator wants: carry, warn or refuse.

@@ -16,7 +16,7 @@ END $$;
 -- Opens a gap, or starts its repair again. Copies that are in progress start again too.
 CREATE FUNCTION {schema}.record_gap(reason text)
 RETURNS void LANGUAGE plpgsql {settings} SET session_replication_role = origin AS $$
-DECLARE token jsonb := jsonb_build_object('token', gen_random_uuid());
+DECLARE token jsonb := jsonb_build_object('token', @random_uuid());
 BEGIN
   -- Waits for a concurrent `close_gap`.
   UPDATE {schema}.ddl SET facts = facts - 'checked' - 'is_skip' || token WHERE outcome <> 'done' AND tag = 'GAP';
@@ -50,7 +50,7 @@ BEGIN
     jsonb_build_object(
       'relation', id,
       'step', 'comparing',
-      'token', gen_random_uuid(),
+      'token', @random_uuid(),
       'since', pg_current_wal_insert_lsn()),
     'pending'
   FROM (

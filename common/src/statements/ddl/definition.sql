@@ -77,10 +77,10 @@ CREATE FUNCTION {schema}.shape(id oid) RETURNS text LANGUAGE sql STABLE {portabl
     concat_ws(' ', c.relkind, CASE c.relkind WHEN 'r' THEN c.relpersistence END,
       CASE c.relkind WHEN 'p' THEN {schema}.normalized(pg_get_partkeydef(id)) END,
       ARRAY(
-        SELECT concat_ws(' ', a.attname, format_type(a.atttypid, a.atttypmod), nullif(a.attcollation, 0)::regcollation,
-          CASE WHEN NOT c.relispartition THEN nullif(a.attidentity, '') END, a.attgenerated,
+        SELECT concat_ws(' ', a.attname, format_type(a.atttypid, a.atttypmod), @regcollation(nullif(a.attcollation, 0)),
+          CASE WHEN NOT c.relispartition THEN nullif(a.attidentity, '') END, @attgenerated(a),
           {schema}.normalized(pg_get_expr(d.adbin, id)))
-        FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
+        FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND @attgenerated(a) <> ''
         WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped
         ORDER BY a.attnum
       )::text),
@@ -160,7 +160,7 @@ LANGUAGE sql STABLE {portable} AS $$
     SELECT 'default ' || attname, 2, alter_column || 'SET DEFAULT ' || pg_get_expr(adbin, id),
       alter_column || 'DROP DEFAULT', owner, NULL
     FROM r, a JOIN pg_attrdef ON adrelid = id AND adnum = attnum
-    WHERE a.attgenerated = ''
+    WHERE @attgenerated(a) = ''
     UNION ALL
     SELECT 'statistics target ' || attname, 2, alter_column || 'SET STATISTICS ' || attstattarget,
       alter_column || 'SET STATISTICS -1', NULL, NULL
@@ -243,7 +243,8 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT tableoid, oid, nullif(CASE conrelid WHEN id THEN confrelid ELSE conrelid END, 0)
         FROM pg_constraint
         WHERE id IN (conrelid, confrelid) AND (contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0)
-        UNION ALL SELECT tableoid, oid, NULL FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND tgparentid = 0
+        UNION ALL SELECT tableoid, oid, NULL FROM pg_trigger
+        WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
         UNION ALL SELECT tableoid, oid, NULL FROM pg_rewrite WHERE ev_class = id
         UNION ALL SELECT tableoid, oid, NULL FROM pg_policy WHERE polrelid = id
       ) AS described(classoid, objoid, other)
@@ -343,8 +344,8 @@ LANGUAGE sql STABLE {portable} AS $$
       format('DROP %s IF EXISTS %I ON %s', kind, fired.name, r.name), CASE WHEN has_expression THEN owner END, NULL
     FROM r,
       (
-        SELECT 'TRIGGER', tgname, tgenabled, pg_get_triggerdef(oid), tgqual IS NOT NULL
-        FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND tgparentid = 0
+        SELECT 'TRIGGER', tgname, tgenabled, @triggerdef(oid), tgqual IS NOT NULL
+        FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
         UNION ALL
         SELECT 'RULE', rulename, ev_enabled, rtrim(pg_get_ruledef(oid), ';'), true
         FROM pg_rewrite WHERE ev_class = id AND rulename <> '_RETURN'
@@ -423,7 +424,7 @@ CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE
     LATERAL (
       SELECT ARRAY(
         SELECT d.oid FROM pg_attrdef d JOIN pg_attribute ON attrelid = id AND attnum = adnum
-        WHERE adrelid = id AND attgenerated <> ''
+        WHERE adrelid = id AND @attgenerated(pg_attribute) <> ''
       )
     ) AS g(generated)
 $$;

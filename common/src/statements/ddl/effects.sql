@@ -230,13 +230,13 @@ BEGIN
       ) AS e(expression, alter_column),
       LATERAL (
         VALUES ('',
-            concat_ws(' ', format_type(a.atttypid, a.atttypmod), nullif(a.attcollation, t.typcollation)::regcollation,
-              nullif(a.attidentity, ''), nullif(a.attgenerated, '')),
+            concat_ws(' ', format_type(a.atttypid, a.atttypmod), @regcollation(nullif(a.attcollation, t.typcollation)),
+              nullif(a.attidentity, ''), nullif(@attgenerated(a), '')),
             NULL),
           (': not null', a.attnotnull::text,
             e.alter_column || CASE WHEN a.attnotnull THEN 'SET' ELSE 'DROP' END || ' NOT NULL'),
           (': default definition', coalesce({schema}.normalized(e.expression), ''),
-            CASE WHEN a.attgenerated = '' THEN e.alter_column || 'SET DEFAULT ' || e.expression END),
+            CASE WHEN @attgenerated(a) = '' THEN e.alter_column || 'SET DEFAULT ' || e.expression END),
           (': value in existing rows', CASE WHEN a.atthasmissing THEN array_to_string(a.attmissingval, '') END, NULL),
           (': privileges', CASE WHEN a.attacl IS NULL THEN '' ELSE {schema}.privileges(a.attacl) END, NULL)
       ) AS p(aspect, state, repair)
@@ -246,7 +246,7 @@ BEGIN
     SELECT format('%s column %s: default definition', object, a.attname), {schema}.normalized(pg_get_expr(d.adbin, id)),
       d.xmin, d.cmin,
       CASE
-        WHEN a.attgenerated = ''
+        WHEN @attgenerated(a) = ''
           THEN format('%s ALTER %I SET DEFAULT %s', alter_table, a.attname, pg_get_expr(d.adbin, id))
       END
     FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = id AND a.attnum = d.adnum
@@ -281,8 +281,8 @@ BEGIN
       );
   RETURN QUERY
     SELECT {schema}.key(tableoid, oid) || ': definition',
-      {schema}.normalized(pg_get_triggerdef(oid)) || tgenabled::text, xmin, cmin, NULL
-    FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND tgparentid = 0;
+      {schema}.normalized(@triggerdef(oid)) || tgenabled::text, xmin, cmin, NULL
+    FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0;
   RETURN QUERY
     SELECT {schema}.key(tableoid, oid) || ': definition',
       concat_ws(' ', ev_type, ev_enabled, is_instead, {schema}.query_summary(pg_get_ruledef(oid), tableoid, oid, id)),

@@ -51,7 +51,7 @@ RETURNS boolean LANGUAGE sql AS $$
         -- The subscriber computes generated columns itself. Before version 15, the column has the dependency.
         THEN EXISTS (
           SELECT FROM pg_attrdef d JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
-          WHERE attgenerated <> ''
+          WHERE @attgenerated(pg_attribute) <> ''
             AND ({schema}.has_user_code('pg_attrdef'::regclass, ARRAY[d.oid])
               OR {schema}.has_user_code('pg_class'::regclass, ARRAY[adrelid]) AND {schema}.major() < 15)
         )

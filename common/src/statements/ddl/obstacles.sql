@@ -98,7 +98,8 @@ DECLARE one record;
 BEGIN
   FOR one IN
     WITH RECURSIVE part(id) AS (
-      SELECT atttypid FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND attgenerated = ''
+      SELECT atttypid FROM pg_class c
+        JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND @attgenerated(pg_attribute) = ''
       WHERE c.oid = ANY (tables) AND relkind = 'r' AND relreplident = 'f'
         AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
       UNION

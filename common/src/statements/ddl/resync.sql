@@ -52,7 +52,7 @@ DECLARE
     || jsonb_build_object(
       'relation', of_table,
       'step', new_step,
-      'token', gen_random_uuid(),
+      'token', @random_uuid(),
       'asked', false,
       'load', NULL,
       'until', pg_current_wal_insert_lsn(),
@@ -120,7 +120,7 @@ CREATE FUNCTION {schema}.add_columns(of_table oid, columns jsonb) RETURNS void L
 DECLARE
   root regclass := coalesce(
     (
-      SELECT c.oid FROM pg_partition_ancestors(of_table) AS a(relid) JOIN pg_class c ON c.oid = a.relid
+      SELECT c.oid FROM @partition_ancestors(of_table) AS a(relid) JOIN pg_class c ON c.oid = a.relid
       WHERE NOT c.relispartition
     ),
     of_table);
@@ -130,7 +130,7 @@ BEGIN
     SELECT format(CASE WHEN attname IS NULL THEN 'ADD %I text' ELSE 'ALTER %I DROP EXPRESSION' END, name)
     FROM jsonb_array_elements_text(columns) AS name
       LEFT JOIN pg_attribute ON attrelid = of_table AND attname = name::name
-    WHERE attname IS NULL OR attgenerated <> ''
+    WHERE attname IS NULL OR @attgenerated(pg_attribute) <> ''
   ) LOOP
     IF NOT {schema}.is_stale(root) THEN PERFORM {schema}.make_stale(root); END IF;
     EXECUTE format('ALTER TABLE %s %s', root, action);

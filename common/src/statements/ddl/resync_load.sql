@@ -24,7 +24,7 @@ BEGIN
       -- Domains, ranges and composite types can bring code along, even without a lock on the table.
       SELECT FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid JOIN pg_type e ON e.oid IN (t.oid, t.typelem)
       WHERE a.attrelid = of_table AND a.attnum > 0
-        AND (a.attgenerated <> '' OR e.oid >= 16384 AND e.typtype NOT IN ('b', 'e'))
+        AND (@attgenerated(a) <> '' OR e.oid >= 16384 AND e.typtype NOT IN ('b', 'e'))
       UNION ALL SELECT FROM pg_trigger WHERE tgrelid = of_table AND tgenabled IN ('A', 'R') AND tgtype & 4 <> 0
         AND tgfoid <> '{schema}.announce_truncate'::regproc
       UNION ALL

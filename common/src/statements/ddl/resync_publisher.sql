@@ -9,7 +9,7 @@ BEGIN
       'ancestors', {schema}.names({schema}.ancestors(c.oid)),
       'columns', ARRAY(
         SELECT attname FROM pg_attribute
-        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND @attgenerated(pg_attribute) = ''
         ORDER BY attnum
       )))
     FROM pg_class c WHERE c.oid = ANY (tables) AND (c.relkind, c.relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u'))

@@ -63,14 +63,14 @@ RETURNS text LANGUAGE sql STABLE {portable} AS $$
     (
       SELECT string_agg(
         concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
-          'COLLATE ' || nullif(a.attcollation, t.typcollation)::regcollation,
+          'COLLATE ' || @regcollation(nullif(a.attcollation, t.typcollation)),
           CASE WHEN a.attnotnull AND a.attnum <> ALL ({schema}.unvalidated_not_null(id)) THEN 'NOT NULL' END,
           'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, id)
-            || CASE a.attgenerated WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END),
+            || CASE @attgenerated(a) WHEN 's' THEN ') STORED' ELSE ') VIRTUAL' END),
         ', ' ORDER BY a.attnum)
       FROM pg_attribute a
         JOIN pg_type t ON t.oid = a.atttypid
-        LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND a.attgenerated <> ''
+        LEFT JOIN pg_attrdef d ON d.adrelid = id AND d.adnum = a.attnum AND @attgenerated(a) <> ''
       WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped
     ),
     CASE c.relkind
@@ -169,7 +169,7 @@ BEGIN
     FROM pg_attribute a
       JOIN pg_type t ON t.oid = a.atttypid
       LEFT JOIN pg_attrdef d ON d.adrelid = root AND d.adnum = a.attnum
-    WHERE a.attrelid = root AND a.attname = one.added AND a.attgenerated = ''
+    WHERE a.attrelid = root AND a.attname = one.added AND @attgenerated(a) = ''
       AND {schema}.is_written(a.xmin, a.cmin, span);
     CONTINUE WHEN NOT FOUND OR added.attidentity = '' AND {schema}.is_immutable(coalesce(added.expression, ''))
       AND NOT {schema}.names_a_moment(one.action ->> 'statement');

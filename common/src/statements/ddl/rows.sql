@@ -13,7 +13,7 @@ DECLARE
   name jsonb := {schema}.names(ARRAY[relation]) -> 0;
   columns text[] := ARRAY(
     SELECT attname FROM pg_attribute
-    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped AND @attgenerated(pg_attribute) = ''
     ORDER BY attnum
   );
   source refcursor := {schema}.open_rows(relation, format('SELECT format(''%%s'', ROW(%s)) FROM ONLY %s t',

@@ -21,7 +21,7 @@ BEGIN
     )
     SELECT FROM caller
     WHERE of_class IN ('pg_constraint'::regclass, 'pg_class'::regclass) OR of_class = 'pg_attrdef'::regclass AND (
-      SELECT a.attgenerated <> '' FROM pg_attrdef d JOIN pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
+      SELECT @attgenerated(a) <> '' FROM pg_attrdef d JOIN pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
       WHERE d.oid = object
     )
   );
@@ -84,7 +84,8 @@ RETURNS text LANGUAGE sql STABLE AS $$
       WHERE tag ~ '^CREATE (FUNCTION|INDEX)$| (TABLE|DOMAIN)$' AND {schema}.names_function(statement, of_name)
         AND pg_has_role(r.oid, owner, 'USAGE')
       -- Other schemas may have a function with the same name.
-      ORDER BY strpos(concat(statement, settings ->> 'search_path'), own_schema::regnamespace::text) = 0, at DESC LIMIT 1
+      ORDER BY strpos(concat(statement, settings ->> 'search_path'), own_schema::regnamespace::text) = 0, at DESC
+      LIMIT 1
     )
     UNION ALL
     SELECT 3,

@@ -8,7 +8,7 @@ CREATE UNLOGGED TABLE {schema}.state (
 CREATE INDEX ON {schema}.state (pid, key, seq);
 
 -- Objects that were changed on purpose on one cluster only. Replays are not verified against them.
-CREATE TABLE {schema}.local_changes (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), key text COLLATE "C" NOT NULL);
+CREATE TABLE {schema}.local_changes (id uuid PRIMARY KEY DEFAULT @random_uuid(), key text COLLATE "C" NOT NULL);
 CREATE INDEX ON {schema}.local_changes (key);
 
 -- One property of an object. `xmin` and `cmin` are those of its catalog row. `repair` establishes the property.
