@@ -12,6 +12,7 @@ pub mod patroni;
 pub mod pg_version;
 pub mod quote;
 pub mod service;
+pub mod slot;
 pub mod statements;
 pub mod stream;
 pub mod synchronous;

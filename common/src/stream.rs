@@ -1,5 +1,7 @@
 //! One of the subscriptions among which the tables of a database are split. `docs/design/throughput.md` explains it.
 
+use crate::slot::SlotName;
+
 /// SQL for the name of a slot or subscription without the suffix of its stream.
 #[macro_export]
 macro_rules! unsplit {
@@ -11,8 +13,8 @@ macro_rules! unsplit {
 /// A stream. Its slot's name contains the number of streams, so that a missing one is noticed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stream {
-    number: u32,
-    count: u32,
+    pub(crate) number: u32,
+    pub(crate) count: u32,
 }
 
 impl Stream {
@@ -20,27 +22,20 @@ impl Stream {
     pub fn all(count: u32) -> impl Iterator<Item = Stream> {
         (1..=count).map(move |number| Stream { number, count })
     }
-
-    /// The name of its copy of the database's slot.
-    pub fn slot(self, slot: &str) -> String {
-        format!("{slot}_s{}of{}", self.number, self.count)
-    }
-
-    /// The inverse of [`Stream::slot`].
-    pub fn parse(name: &str) -> Option<(&str, Stream)> {
-        let (slot, suffix) = name.rsplit_once("_s")?;
-        let (number, count) = suffix.split_once("of")?;
-        Some((slot, Stream { number: number.parse().ok()?, count: count.parse().ok()? }))
-    }
 }
 
 /// The slot before whose confirmed position all tables of a database are applied: that of the slowest stream, if all
 /// streams have passed the database's `own` slot. `position` returns a slot's name and confirmed position.
 pub fn slowest<'s, T>(own: &'s T, all: &'s [T], position: impl Fn(&T) -> (&str, u64)) -> &'s T {
     let (name, confirmed) = position(own);
-    let count = all.iter().find_map(|one| Stream::parse(position(one).0).filter(|(of, _)| *of == name));
-    let streams: Option<Vec<&T>> = Stream::all(count.map_or(0, |(_, stream)| stream.count))
-        .map(|stream| all.iter().find(|one| Stream::parse(position(one).0) == Some((name, stream))))
+    let count = all.iter().find_map(|one| match SlotName::parse(position(one).0) {
+        SlotName::Stream(of, stream) if of == name => Some(stream.count),
+        _ => None,
+    });
+    let streams: Option<Vec<&T>> = Stream::all(count.unwrap_or(0))
+        .map(|stream| {
+            all.iter().find(|one| SlotName::parse(position(one).0) == SlotName::Stream(name, stream))
+        })
         .collect();
     let slowest = streams.into_iter().flatten().min_by_key(|one| position(one).1);
     slowest.filter(|one| position(one).1 >= confirmed).unwrap_or(own)

@@ -3,8 +3,9 @@
 
 use std::collections::HashSet;
 
+use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_common::statements::ddl::LOADING_LSN;
-use pgleap_common::statements::{PUBLISHABLE, schema_of, trailing_slot};
+use pgleap_common::statements::{PUBLISHABLE, schema_of};
 use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
 
@@ -36,7 +37,8 @@ pub(super) async fn first_missing(
     );
     let row = session.query_one(&ignored, &[&of.request.subscription]).await;
     let row = row.with_context(|| "could not list the subscribed tables")?;
-    let (trailing, ignored) = (literal(&trailing_slot(&slot.slot)), literal(row.get::<_, &str>(0)));
+    let copy = SlotName::Session(Purpose::Check).copy(SlotName::Trailing(&slot.slot));
+    let ignored = literal(row.get::<_, &str>(0));
     let (publication, schema) =
         (literal(&ident(&of.request.publication)), literal(schema_of(&of.request.subscription)));
     let advance = Statement::AdvanceSlot.sql(Evidence::Scratch);
@@ -45,7 +47,7 @@ pub(super) async fn first_missing(
     let decode = format!(
         "SET client_encoding = 'SQL_ASCII'; WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
            ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
-           FROM pg_copy_logical_replication_slot({trailing}, ('pgleap_' || pg_backend_pid() || '_check')::name, true) AS c, \
+           FROM ({copy}) AS c, \
              {advance}(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
              pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', 'publication_names', {publication}) AS m), \
          commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn FROM messages \

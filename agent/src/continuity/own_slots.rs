@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::slot::SlotName;
 use pgleap_common::statements;
 use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::Side;
@@ -65,7 +66,7 @@ pub async fn maintain(
             labels::put(&session, PROMOTED, &now()).await?;
         }
         slots::drop(&session, &own.slot, Evidence::RowsRemain).await?;
-        let create = statements::create_slot(&own.slot, PgVersion(node.major).has(Feature::FailoverSlots));
+        let create = SlotName::Database(&own.slot).create(PgVersion(node.major).has(Feature::FailoverSlots));
         database
             .batch_execute(&format!("SET statement_timeout = '20s'; {create}"))
             .await

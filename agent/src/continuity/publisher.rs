@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use pgleap_common::statements::{self, trailing_slot};
+use pgleap_common::slot::SlotName;
+use pgleap_common::statements::{self};
 use pgleap_common::stream::Stream;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
@@ -61,7 +62,7 @@ impl<'a> Publisher<'a> {
         let sql = format!(
             "SELECT json_build_object('main', {}, 'trailing', {}, 'failover', current_setting('server_version_num')::int >= 170000)",
             slot(&self.slot.slot),
-            slot(&trailing_slot(&self.slot.slot))
+            slot(&SlotName::Trailing(&self.slot.slot).to_string())
         );
         upstream::check_leads(self.subscriber, self.login, &self.slot.database).await?;
         upstream::query(self.subscriber, self.login, &self.slot.database, &sql).await
@@ -80,11 +81,7 @@ impl<'a> Publisher<'a> {
     /// Replaces the slot with a copy of the trailing slot at `origin`.
     pub async fn rewind(&self, origin: Lsn, failover: bool) -> Result<()> {
         let name = &self.slot.slot;
-        let copy = format!(
-            "SELECT pg_copy_logical_replication_slot({}, {})",
-            literal(&trailing_slot(name)),
-            literal(name)
-        );
+        let copy = SlotName::Database(name).copy(SlotName::Trailing(name));
         let mut commands = vec![drop_slot(name), copy, advance(name, origin)];
         // A copy does not inherit the option.
         commands.extend(failover.then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(name))));
@@ -94,8 +91,12 @@ impl<'a> Publisher<'a> {
     /// Replaces the slot with a new one. This waits for the transactions that are open on the publisher.
     pub async fn create(&self, failover: bool) -> Result<()> {
         let name = &self.slot.slot;
-        self.run(&[drop_slot(name), drop_slot(&trailing_slot(name)), statements::create_slot(name, failover)])
-            .await
+        self.run(&[
+            drop_slot(name),
+            drop_slot(&SlotName::Trailing(name).to_string()),
+            SlotName::Database(name).create(failover),
+        ])
+        .await
     }
 
     /// Copies the slot for each stream.
@@ -116,15 +117,13 @@ impl<'a> Publisher<'a> {
             return Err(StepError::new(Code::TooFewSlots, message));
         }
         let mut commands = Vec::new();
-        for copy in Stream::all(count).map(|stream| stream.slot(name)) {
-            commands.push(format!(
-                "SELECT pg_copy_logical_replication_slot({}, {})",
-                literal(name),
-                literal(&copy)
-            ));
+        for copy in Stream::all(count).map(|stream| SlotName::Stream(name, stream)) {
+            commands.push(copy.copy(SlotName::Database(name)));
             // Such a slot sends only what the standbys in synchronized_standby_slots have.
-            commands
-                .extend(failover.then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(&copy))));
+            commands.extend(
+                failover
+                    .then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(&copy.to_string()))),
+            );
         }
         self.run(&commands).await
     }
@@ -159,7 +158,7 @@ impl<'a> Publisher<'a> {
     }
 
     pub async fn advance_trailing(&self, to: Lsn) -> Result<()> {
-        let sql = advance(&trailing_slot(&self.slot.slot), to);
+        let sql = advance(&SlotName::Trailing(&self.slot.slot).to_string(), to);
         upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
     }
 

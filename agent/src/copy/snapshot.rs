@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pgleap_common::pg_version::Feature;
+use pgleap_common::slot::SlotName;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{CopySnapshot, TakeSnapshotRequest};
@@ -119,7 +120,7 @@ fn is_sync_slot(name: &str) -> bool {
 /// A slot provides the snapshot with its position. Without a name, it is temporary.
 async fn on_primary(node: &Node, database: &str, session: &Session, slot: &str) -> Result<String> {
     let slot = match slot {
-        "" => format!("pgleap_copy_{} TEMPORARY", uuid::Uuid::new_v4().simple()),
+        "" => format!("{} TEMPORARY", SlotName::Snapshot(rand::random())),
         name => name.to_owned(),
     };
     let create = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput EXPORT_SNAPSHOT");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::slot::SlotName;
 use pgleap_common::units::count;
 use pgleap_common::{stream, unsplit};
 use pgleap_proto::Lsn;
@@ -135,7 +136,7 @@ pub async fn drop(session: &Session, name: &str, evidence: Evidence) -> Result<(
 
 /// Gives each slot the position of its slowest stream, and leaves the streams' slots out.
 pub fn by_database(all: &[SlotPosition]) -> Vec<SlotPosition> {
-    let own = all.iter().filter(|own| stream::Stream::parse(&own.slot).is_none());
+    let own = all.iter().filter(|own| !matches!(SlotName::parse(&own.slot), SlotName::Stream(..)));
     own.map(|own| {
         let slowest = stream::slowest(own, all, |one| (&one.slot, one.confirmed_lsn));
         SlotPosition {

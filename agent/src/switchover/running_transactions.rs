@@ -4,6 +4,7 @@
 //! clients wait.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_proto::node::Node;
 
 use crate::deletions::{Evidence, Statement};
@@ -35,14 +36,14 @@ pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
         .batch_execute(&format!("SET statement_timeout = '{STATEMENT_TIMEOUT_MS}ms'"))
         .await
         .with_context(context)?;
-    let name = "'pgleap_note_' || pg_backend_pid()";
-    let create = format!("SELECT pg_create_logical_replication_slot({name}, 'pgoutput', true)");
-    if let Err(error) = session.batch_execute(&create).await {
+    let slot = SlotName::Session(Purpose::RunningTransactions);
+    let name = slot.sql();
+    if let Err(error) = session.batch_execute(&slot.create(false)).await {
         tracing::debug!(node = node.name, %error, "could not create a slot to log the running transactions");
     }
     session.batch_execute("SET statement_timeout = 0").await.with_context(context)?;
     let drop = format!(
-        "SELECT {}(slot_name) FROM pg_replication_slots WHERE slot_name::text = {name}",
+        "SELECT {}(slot_name) FROM pg_replication_slots WHERE slot_name = {name}",
         Statement::DropSlot.sql(Evidence::Scratch)
     );
     session.batch_execute(&drop).await.with_context(context)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::slot::SlotName;
 use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::stream;
 use pgleap_proto::Lsn;
@@ -82,13 +83,9 @@ pub(crate) async fn changes<E>(
     if session.execute(full, &[&SPARE_SLOTS]).await.with_context(context)? > 0 {
         return Err(StepError::unspecified("max_wal_senders is too low"));
     }
-    let copy = format!("{slot}_p{}", rand::random::<u16>());
-    let create = format!(
-        "{}; SELECT pg_copy_logical_replication_slot({}, {}, true)",
-        sql::PRINTED_ALIKE,
-        literal(slot),
-        literal(&copy)
-    );
+    let copy = SlotName::Prefetch(slot, rand::random());
+    let create = format!("{}; {}", sql::PRINTED_ALIKE, copy.copy(SlotName::Database(slot)));
+    let copy = copy.to_string();
     let names = ident(publication).replace('\'', "''");
     let start = format!(
         "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names '{names}')",

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pgleap_common::statements::trailed_slot;
+use pgleap_common::slot::SlotName;
 use pgleap_proto::traffic::{Room, WalGuard};
 
 use crate::host::mounts::Space;
@@ -58,7 +58,7 @@ pub struct SlotState {
 
 impl SlotState {
     fn is_trailing(&self) -> bool {
-        !self.database.is_empty() && trailed_slot(&self.name).is_some()
+        !self.database.is_empty() && SlotName::parse(&self.name).trailed().is_some()
     }
 
     /// Whether it belongs to a resynchronization.

@@ -20,7 +20,7 @@ pub mod trailing_slots;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use pgleap_common::statements::trailing_slot;
+use pgleap_common::slot::SlotName;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::{ReleasedSlots, WalGuard};
@@ -79,7 +79,7 @@ impl OwnSlot {
 
     /// The slot that trails this one.
     pub fn trailing(slot: &DatabaseSlot) -> OwnSlot {
-        OwnSlot { name: trailing_slot(&slot.slot), database: slot.database.clone() }
+        OwnSlot { name: SlotName::Trailing(&slot.slot).to_string(), database: slot.database.clone() }
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use pgleap_common::statements::{SPARE_SLOTS, beat, trailed_slot};
-use pgleap_common::stream::Stream;
+use pgleap_common::slot::SlotName;
+use pgleap_common::statements::{SPARE_SLOTS, beat};
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Side;
 
@@ -31,7 +31,7 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
         .slots
         .iter()
         .filter(|slot| !slot.database.is_empty())
-        .filter_map(|slot| Some((slot, trailed_slot(&slot.name)?)))
+        .filter_map(|slot| Some((slot, SlotName::parse(&slot.name).trailed()?)))
         .collect();
     // Before keep_traffic, only the publisher has such a record. Afterwards `stale_slots` cleans up the standbys.
     let (node, traffic) = (&record.node, records::load::<KeepTraffic>(state_dir, operation, name)?);
@@ -72,7 +72,8 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
         let main = find(original).filter(|slot| publishes && !slot.is_lost());
         // The subscriber's agent drops these after a fold, unless it is gone.
         for copy in all.iter().filter(|slot| {
-            slot.active_pid.is_none() && Stream::parse(&slot.name).is_some_and(|(of, _)| of == original)
+            slot.active_pid.is_none()
+                && matches!(SlotName::parse(&slot.name), SlotName::Stream(of, _) if of == original)
         }) {
             if !server.get::<_, bool>("standby")
                 && main.is_none_or(|main| {
@@ -113,9 +114,8 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             ));
         }
         let copy = format!(
-            "SET statement_timeout = '20s'; SELECT pg_copy_logical_replication_slot({}, {})",
-            literal(original),
-            literal(&own.name)
+            "SET statement_timeout = '20s'; {}",
+            SlotName::Trailing(original).copy(SlotName::Database(original))
         );
         let copied = sql::connect(node, &own.database).await?.batch_execute(&copy).await;
         copied.with_context(|| format!("could not create replication slot \"{}\"", own.name))?;

@@ -2,6 +2,7 @@
 
 use pgleap_agent::pg::sql::{self, Session};
 use pgleap_agent::pg::subscriptions;
+use pgleap_common::slot::SlotName;
 use pgleap_common::statements::ddl::maintain;
 use pgleap_common::stream::Stream;
 use pgleap_proto::traffic::{ArmTargetRequest, Side};
@@ -34,7 +35,7 @@ fn split(pair: &Pair, writer: Side) {
     arrived(pair, writer, "before the split");
     publisher.until("app", &format!("SELECT count(*) = 0 {copies} AND active"));
     publisher.sql("app", &format!("SELECT pg_drop_replication_slot(slot_name) {copies}"));
-    for copy in Stream::all(3).map(|stream| stream.slot(slot)) {
+    for copy in Stream::all(3).map(|stream| SlotName::Stream(slot, stream).to_string()) {
         publisher.sql("app", &format!("SELECT pg_copy_logical_replication_slot('{slot}', '{copy}')"));
     }
     run_locally(

@@ -11,6 +11,7 @@ use pgleap_proto::traffic::Streams;
 
 use crate::pg_version::{Feature, PgVersion};
 use crate::quote::{conninfo, ident, literal};
+use crate::slot::SlotName;
 use crate::stream::Stream;
 
 /// The comment of the marker's schema, which identifies it as pgleap's.
@@ -38,33 +39,14 @@ pub fn drop_publication(name: &str) -> String {
     )
 }
 
-/// Creates a logical slot in the session's database. Returns one row with `lsn` as text. `failover` exists
-/// since 17.
-pub fn create_slot(name: &str, failover: bool) -> String {
-    let failover = if failover { ", failover => true" } else { "" };
-    format!(
-        "SELECT lsn::text AS lsn FROM pg_create_logical_replication_slot({}, 'pgoutput'{failover})",
-        literal(name)
-    )
-}
-
 /// Trailing slots leave this many slots free for table synchronization, new standbys and backups.
 pub const SPARE_SLOTS: i64 = 3;
 
-/// The slot that trails this one, so that the publisher can send recent transactions again.
-pub fn trailing_slot(slot: &str) -> String {
-    format!("{slot}_t")
-}
-
 /// A database's slot and its persistent copies, all of which Patroni has to ignore.
 pub fn with_copies(slot: &str, streams: Option<Streams>) -> Vec<String> {
-    let streams = Stream::all(streams.unwrap_or_default().count).map(|stream| stream.slot(slot));
-    [slot.to_owned(), trailing_slot(slot)].into_iter().chain(streams).collect()
-}
-
-/// The inverse of [`trailing_slot`]. `None`: this logical slot of an operation is not a trailing slot.
-pub fn trailed_slot(slot: &str) -> Option<&str> {
-    slot.strip_suffix("_t")
+    let streams = Stream::all(streams.unwrap_or_default().count)
+        .map(|stream| SlotName::Stream(slot, stream).to_string());
+    [slot.to_owned(), SlotName::Trailing(slot).to_string()].into_iter().chain(streams).collect()
 }
 
 /// The link to the password file of the subscription that uses this slot, relative to the data directory.

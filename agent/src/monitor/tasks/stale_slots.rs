@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use pgleap_common::statements::trailed_slot;
+use pgleap_common::slot::SlotName;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
 
@@ -74,7 +74,7 @@ fn names(data_dir: &Path, record: &KeepTraffic) -> Result<Vec<String>> {
     let Some(cluster) = &record.cluster else { return Ok(Vec::new()) };
     let listed = own_slots::of(record);
     let is_wanted = |name: &String| {
-        let name = trailed_slot(name).unwrap_or(name);
+        let name = SlotName::parse(name).trailed().unwrap_or(name);
         let is_pending = |(tag, oid): (&str, &str)| {
             (tag == cluster.tag || tag == cluster.reverse_tag) && oid.parse::<u32>().is_ok()
         };

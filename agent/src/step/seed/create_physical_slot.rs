@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::slot::SlotName;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreatePhysicalSlot, Output};
 
@@ -156,8 +157,7 @@ impl Step for CreatePhysicalSlotStep {
         // A slot that existed before the step is not recorded, because it may belong to another consumer.
         wal_guard::remember(cx, node, &[OwnSlot::physical(name)])?;
         // Reserves WAL at once, so nothing is lost even if the standby first connects much later.
-        let sql = "SELECT lsn::text FROM pg_create_physical_replication_slot($1, true)";
-        let row = session.query_one(sql, &[name]).await;
+        let row = session.query_one(&SlotName::Physical(name).create(false), &[]).await;
         let row = row
             .with_context(|| format!("could not create replication slot \"{name}\" on node {}", node.name))?;
         cx.report

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_common::units::count;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedTable};
@@ -96,10 +97,6 @@ async fn wait_for_return(view: &View, sessions: &Sessions, carried: &[SlotAt]) -
     Ok(())
 }
 
-/// Copies the slot for reading. The copy is temporary and disappears with the session. Other code checks the
-/// original slot every second, and a switchover may need it.
-const COPY: &str = "SELECT slot_name::text AS slot FROM pg_copy_logical_replication_slot($1::text::name, \
-    ('pgleap_carry_' || pg_backend_pid())::name, true)";
 const POSITION: &str =
     "SELECT confirmed_flush_lsn::text AS lsn FROM pg_replication_slots WHERE slot_name::text = $1";
 /// Messages of the kinds Relation, Insert, Update, Delete and Truncate, in their order. Leaves out
@@ -114,8 +111,10 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let context =
         || format!("could not read the local writes in database \"{name}\" of node {}", view.node().name);
     let own = view.own_slot(&database.facts);
+    // Other code checks the original slot every second, and a switchover may need it.
+    let copy = SlotName::Session(Purpose::LocalWrites).copy(SlotName::Database(own));
     let (slot, held): (String, _) = match crate::pg::slots::check_copies(view.node()) {
-        Ok(()) => (session.query_one(COPY, &[&own]).await.with_context(context)?.get("slot"), None),
+        Ok(()) => (session.query_one(&copy, &[]).await.with_context(context)?.get("slot_name"), None),
         Err(_) => (own.to_owned(), Some(crate::fence::hold(view.node()).await)),
     };
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;

@@ -1,13 +1,15 @@
 //! Commands of the convert phase.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::{conninfo, literal};
+use pgleap_common::slot::SlotName;
+use pgleap_common::statements::{self, identity};
+use pgleap_proto::step::DatabaseSlot;
+
 use super::super::draft::Draft;
 use super::super::quote::psql;
 use super::{SLOTS_LSN, start_server, stop_server};
 use crate::fleet::NewNodeSpec;
-use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_common::quote::{conninfo, literal};
-use pgleap_common::statements::{self, identity};
-use pgleap_proto::step::DatabaseSlot;
 
 pub(in crate::plan) fn publish(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     super::publish(&draft.old_leader_node(), &draft.slots, draft.tag)
@@ -21,7 +23,7 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<S
     let old = draft.old_leader_node();
     let failover = PgVersion(old.major).has(Feature::FailoverSlots);
     let make =
-        |slot: &DatabaseSlot| psql(&old, &slot.database, &[statements::create_slot(&slot.slot, failover)]);
+        |slot: &DatabaseSlot| psql(&old, &slot.database, &[SlotName::Database(&slot.slot).create(failover)]);
     let mut commands: Vec<String> = draft.slots.iter().map(make).collect();
     // Gives recovery on an idle primary a record to stop at: recovery stops before the first record at or
     // after the target.

@@ -1,14 +1,16 @@
 //! Commands of the route and retire phases: markers, the fence, reverse replication, poolers, balancers, and
 //! stopping the retired cluster.
 
+use pgleap_common::pg_version::PgVersion;
+use pgleap_common::quote::{ident, sh};
+use pgleap_common::slot::SlotName;
+use pgleap_common::statements::{self, ddl};
+use pgleap_proto::step::DatabaseSlot;
+
 use super::super::draft::Draft;
 use super::super::quote::{psql, psql_script};
 use super::stop_server;
 use crate::fleet::{BalancerSpec, NewNodeSpec, OldNodeSpec, PoolerKind, PoolerSpec};
-use pgleap_common::pg_version::PgVersion;
-use pgleap_common::quote::{ident, sh};
-use pgleap_common::statements::{self, ddl};
-use pgleap_proto::step::DatabaseSlot;
 
 pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let (old, statements) = (draft.old_leader_node(), statements::create_marker(draft.tag));
@@ -55,7 +57,11 @@ pub(in crate::plan) fn publish(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Str
 pub(in crate::plan) fn create_slots(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
     let make = |slot: &DatabaseSlot| {
-        psql(&new, &slot.database, &[statements::create_slot(&slot.slot, draft.has_reverse_failover_slots())])
+        psql(
+            &new,
+            &slot.database,
+            &[SlotName::Database(&slot.slot).create(draft.has_reverse_failover_slots())],
+        )
     };
     let mut commands: Vec<String> = draft.reverse_slots.iter().map(make).collect();
     commands.push(psql(&new, "postgres", &[statements::END_SLOTS.to_owned()]));

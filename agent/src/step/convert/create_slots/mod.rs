@@ -10,6 +10,7 @@ mod blockers;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::slot::SlotName;
 use pgleap_common::statements;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -181,7 +182,7 @@ impl CreateSlotsStep {
                 .await;
             row.with_context(|| "could not prepare the session that creates the slot")?.get(0)
         };
-        let creation = statements::create_slot(&wanted.slot, self.0.failover);
+        let creation = SlotName::Database(&wanted.slot).create(self.0.failover);
         let create = session.query_one(&creation, &[]);
         tokio::pin!(create);
         let mut tick = interval(BLOCKER_LOG_INTERVAL);
@@ -312,7 +313,7 @@ impl Step for CreateSlotsStep {
         // Trailing slots are created under the same lock.
         let _held = crate::fence::hold(node).await;
         for wanted in &self.0.slots {
-            slots::drop(&server, &statements::trailing_slot(&wanted.slot), Evidence::Scratch).await?;
+            slots::drop(&server, &SlotName::Trailing(&wanted.slot).to_string(), Evidence::Scratch).await?;
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };
             // A standby's copy disappears with the primary's slot, and cannot be dropped before.
             if slot.synced && sql::in_recovery(&server).await? {

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_common::pg_version::Feature;
+use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_proto::node::Node;
 
 use super::preflight::{Origin, megabytes};
@@ -50,9 +51,7 @@ pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Or
     let (from, to) = (cx.confine(&neighbor.data_dir)?, Path::new(&node.data_dir));
     // The slot and the backup end with the session.
     let session = sql::connect_any(neighbor).await?;
-    let slot =
-        "SELECT pg_create_physical_replication_slot(('pgleap_clone_' || pg_backend_pid())::name, true, true)";
-    session.batch_execute(slot).await.with_context(context)?;
+    session.batch_execute(&SlotName::Session(Purpose::Clone).create(false)).await.with_context(context)?;
     let (start, stop) = match session.version().has(Feature::BackupStart) {
         true => ("pg_backup_start('pgleap', true)", "pg_backup_stop(false)"),
         false => ("pg_start_backup('pgleap', true, false)", "pg_stop_backup(false, false)"),
