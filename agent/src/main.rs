@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand, ValueEnum};
-use pgleap_agent::config::AgentConfig;
 use pgleap_agent::server::{self, Server};
 use pgleap_common::service;
 use pgleap_proto::Code;
+use pgleap_system::config::AgentConfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -161,11 +161,11 @@ fn main() -> ExitCode {
             exit_code(forget_group(&config, abandon_steps), Code::CommandFailed)
         }
         // Both run without a runtime, because they must stay single-threaded.
-        Command::ExecJob { directory, parent: None } => pgleap_agent::host::jobs::supervise(directory),
+        Command::ExecJob { directory, parent: None } => pgleap_system::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
-            pgleap_agent::host::jobs::become_program(directory, pid)
+            pgleap_system::jobs::become_program(directory, pid)
         }
-        Command::Launch => pgleap_agent::host::program::launch::serve(),
+        Command::Launch => pgleap_system::program::launch::serve(),
         Command::Rsh(arguments) => pgleap_agent::relink::rsh_main(arguments),
     }
 }
@@ -190,7 +190,7 @@ fn check(file: &std::path::Path) -> anyhow::Result<()> {
 }
 
 fn forget_group(config: &std::path::Path, abandon_steps: bool) -> anyhow::Result<()> {
-    let forgotten = pgleap_agent::state::group::forget(&AgentConfig::load(config)?, abandon_steps)?;
+    let forgotten = pgleap_host::state::group::forget(&AgentConfig::load(config)?, abandon_steps)?;
     match forgotten {
         Some(group) => writeln!(io::stdout(), "{group}")?,
         None => writeln!(io::stderr(), "this agent is not bound to any coordinator group")?,

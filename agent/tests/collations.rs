@@ -10,15 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use pgleap_agent::context::Context;
-use pgleap_agent::error::{Code, Result};
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::report::Reporter;
 use pgleap_agent::step::upgrade::refresh_collations::RefreshCollationsStep;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_proto::agent::FencingToken;
 use pgleap_proto::step::output::Kind;
 use pgleap_proto::step::{CollationVersion, CollationsOutput, DatabaseCollations, RefreshCollations};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result};
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
+
 use postgres::{Cluster, binaries};
 
 /// Indexes that are named after the collation on which they depend.

@@ -17,24 +17,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fake::caller;
-use fake::certificates::Authority;
-use fake::request;
 use futures::StreamExt;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::{Result, WithContext};
-use pgleap_agent::host::program::Program;
 use pgleap_agent::run::{Runner, StepTable};
 use pgleap_agent::server::Server;
-use pgleap_agent::state::journal::Journal;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_common::failpoint::{JOB_STARTED, STEP_FAILPOINTS, UNDO_FAILPOINTS};
 use pgleap_common::tls::{self, Role, TlsFiles};
+use pgleap_host::state::journal::Journal;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{StepRequest, Verb, finished::Outcome, step_event};
 use pgleap_proto::step::{Action, Output};
-use support::until;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 use tempfile::TempDir;
+
+use fake::caller;
+use fake::certificates::Authority;
+use fake::request;
+use support::until;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");
 /// Names the state directory of the agent that this binary is to be.

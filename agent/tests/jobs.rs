@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::error::Code;
-use pgleap_agent::host::jobs::{JobStatus, Jobs};
-use pgleap_agent::host::program::Program;
-use pgleap_agent::report::Reporter;
+use pgleap_system::error::Code;
+use pgleap_system::jobs::{JobStatus, Jobs};
+use pgleap_system::program::Program;
+use pgleap_system::report::Reporter;
+
 use support::until;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_pgleap-agent");

@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::error::{Code, Diagnostic};
-use pgleap_agent::host::program::Program;
+use pgleap_system::error::{Code, Diagnostic};
+use pgleap_system::program::Program;
 
 /// A `pg_ctl` whose "server" detaches as a postmaster does, and on SIGINT writes the file `ended` and exits. Tests
 /// that run in the background may ignore SIGINT, and a shell cannot trap a signal that was ignored when it

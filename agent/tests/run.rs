@@ -8,12 +8,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fake::{Behaviour, Fake, World, request};
-use pgleap_agent::error::{Code, Diagnostic};
 use pgleap_agent::run::{RunError, Runner, Watch};
-use pgleap_agent::state::journal::{Journal, JournalError, State};
+use pgleap_host::state::journal::{Journal, JournalError, State};
 use pgleap_proto::agent::{Finished, Verb, finished::Outcome};
 use pgleap_proto::step::action::Kind;
+use pgleap_system::error::{Code, Diagnostic};
+
+use fake::{Behaviour, Fake, World, request};
 use support::until;
 
 fn runner(state_dir: &Path, world: &Arc<World>) -> Arc<Runner> {

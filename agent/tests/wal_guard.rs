@@ -15,13 +15,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use fake::caller::{self, Greeted};
-use fake::certificates::Authority;
-use pgleap_agent::error::Code;
-use pgleap_agent::fence;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step;
 use pgleap_common::tls::{self, Role};
+use pgleap_host::fence;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{FencingToken, StepRequest, Verb, finished::Outcome, step_event};
 use pgleap_proto::node::Node;
@@ -29,12 +26,16 @@ use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CreateMarker, CreatePhysicalSlot, CreateSlots, DatabaseSlot, DdlPolicy};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{KeptWal, ObserveRequest, Room, WalGuard};
-use postgres::{Cluster, binaries};
-use support::eventually;
-use support::skip::skip;
+use pgleap_system::error::Code;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+
+use fake::caller::{self, Greeted};
+use fake::certificates::Authority;
+use postgres::{Cluster, binaries};
+use support::eventually;
+use support::skip::skip;
 
 const OPERATION: &str = "app-abc123";
 const ANOTHER: &str = "shop-abc123";

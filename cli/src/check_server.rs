@@ -1,12 +1,12 @@
 //! `pgleap check postgresql://…`: the agent's queries and the coordinator's checks, run in this process.
 
-use pgleap_agent::error::{Result, StepError, WithContext};
-use pgleap_agent::inspect::server_facts;
 use pgleap_core::check::run_on_server;
 use pgleap_core::codes::tally;
+use pgleap_postgres::facts;
 use pgleap_proto::agent::NodeQuery;
 use pgleap_proto::fleet::check_event::Kind;
 use pgleap_proto::fleet::{CheckEvent, CheckSummary};
+use pgleap_system::error::{Result, StepError, WithContext};
 
 use crate::libpq::Login;
 
@@ -27,7 +27,7 @@ pub(super) async fn events(connection_string: &str, to: u32) -> Result<Vec<Check
         .await
         .with_context(|| "could not read the role")?;
     let server =
-        server_facts(&login, &session, &NodeQuery { measure_writes: true, ..NodeQuery::default() }).await?;
+        facts::read(&login, &session, &NodeQuery { measure_writes: true, ..NodeQuery::default() }).await?;
     let mut findings = run_on_server(login.host(), server, role.get(0), to);
     let mut summary = CheckSummary {
         next: "pgleap local setup   (on a single server; for clusters, see docs/hosts.md)".to_owned(),

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use clap::Args;
-use pgleap_agent::wait::Wait;
 use pgleap_common::units::count;
+use pgleap_core::codes::with_code;
 use pgleap_proto::fleet::{
     LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply, TrySwitchoverRequest,
 };
 use pgleap_proto::states::{OperationState, SwitchoverStage};
 use pgleap_proto::traffic::Side;
 use pgleap_proto::{Code, Diagnostic};
+use pgleap_system::wait::Wait;
 
 use super::client::request_id;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, watch};
-use pgleap_core::codes::with_code;
 
 /// How long the command waits afterwards for the first check of the client path.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

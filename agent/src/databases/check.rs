@@ -1,12 +1,12 @@
 //! Tests that a primary can replicate one more database.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::upstream;
+use pgleap_system::error::{Result, WithContext, required};
 
 use super::{Database, refusal, subscriber};
-use crate::error::{Result, WithContext, required};
-use crate::pg::sql::{self, Session};
-use crate::pg::upstream;
-use crate::wal_guard;
+use crate::replication::wal_guard;
 
 /// A setting that is too low for one more database in either direction, and for copying a table. Users' subscriptions
 /// count too.

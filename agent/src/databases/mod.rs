@@ -10,6 +10,11 @@ use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::with_copies;
+use pgleap_host::fence;
+use pgleap_host::state::records;
+use pgleap_postgres::lease::lease_any;
+use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::{neighbors, slots, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{DatabaseAction as Action, DatabaseRequest, ListedDatabase};
 use pgleap_proto::node::Node;
@@ -18,26 +23,22 @@ use pgleap_proto::step::{
     Subscribe,
 };
 use pgleap_proto::traffic::SideDatabase;
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
+use pgleap_system::wait::Wait;
 use tokio_postgres::Row;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext, required};
 use crate::monitor::Monitor;
-use crate::pg::lease::lease_any;
-use crate::pg::sql::{self, Session, ident};
-use crate::pg::{neighbors, slots, subscriptions};
-use crate::state::records;
+use crate::replication::continuity;
+use crate::replication::view::View;
+use crate::replication::wal_guard::{self, OwnSlot};
 use crate::step::convert::create_marker::CreateMarkerStep;
 use crate::step::convert::create_slots::CreateSlotsStep;
 use crate::step::convert::publish::PublishStep;
 use crate::step::replicate::subscribe::SubscribeStep;
 use crate::step::seed::protect_from_patroni::ProtectFromPatroniStep;
 use crate::step::{Probe, Step};
-use crate::switchover::View;
-use crate::wait::Wait;
-use crate::wal_guard::{self, OwnSlot};
-use crate::{continuity, fence};
 
 /// The longest wait for sessions to end, for the monitor, and for standbys.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,11 +1,11 @@
 //! The write owner's part. Users may rename or drop the database at any time, so its OID identifies it.
 
 use pgleap_common::statements;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::{subscriptions, upstream};
+use pgleap_system::error::{Result, WithContext, required};
 
 use super::{Database, refusal};
-use crate::error::{Result, WithContext, required};
-use crate::pg::sql::{self, Session};
-use crate::pg::{subscriptions, upstream};
 
 /// Its present name. `None`: it is gone, or accepts no connections and has no subscription that needs one.
 async fn find(database: &Database<'_>, server: &Session) -> Result<Option<String>> {

@@ -3,25 +3,26 @@
 use pgleap_common::pg_version::Feature;
 use pgleap_common::statements;
 use pgleap_common::unsplit;
+use pgleap_host::fence;
+use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::{ddl, labels, slots, subscriptions};
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::SchemaRequest;
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Result, WithContext, required};
+use pgleap_system::wait::Wait;
 
 use super::{Database, refusal};
-use crate::copy::schema;
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Result, WithContext, required};
-use crate::globals::Problem;
 use crate::monitor::{self, tasks::resync};
-use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::{ddl, labels, slots, subscriptions};
-use crate::resync::{Resync, gap};
-use crate::saving::{Data, Saver};
-use crate::switchover::handover::Link;
+use crate::replication::copy::schema;
+use crate::replication::globals::Problem;
+use crate::replication::link::Link;
+use crate::replication::resync::{Resync, gap};
+use crate::replication::saving::{Data, Saver};
+use crate::replication::validate::record;
+use crate::replication::validate::request::Compare;
+use crate::replication::{continuity, globals};
 use crate::switchover::{slotless_key, unmonitored_writes};
-use crate::validate::record;
-use crate::validate::request::Compare;
-use crate::wait::Wait;
-use crate::{continuity, fence, globals};
 
 fn temporary_name<'a>(database: &'a Database<'_>) -> &'a str {
     &database.slots.forward_slot

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pgleap_common::tls::certificates;
+use pgleap_host::fence::{self, HbaFile};
+use pgleap_host::patroni;
+use pgleap_host::pg::hba;
+use pgleap_host::pg::settings::{configured, is_on};
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::agent::{Admission, AdmissionFacts, AdmissionQuery, Arrival, LoginRole, ServerCertificate};
 use pgleap_proto::node::Node;
-
-use crate::config::AgentConfig;
-use crate::error::{Result, WithContext, required};
-use crate::fence::{self, HbaFile};
-use crate::patroni;
-use crate::pg::hba;
-use crate::pg::settings::{configured, is_on};
-use crate::pg::sql::{self, Session};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Result, WithContext, required};
 
 const SSL: &str = "ssl";
 const CERTIFICATE: &str = "ssl_cert_file";

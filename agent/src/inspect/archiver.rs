@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::error::{Result, WithContext};
-use crate::pg::sql::Session;
-use crate::wait::Wait;
+use pgleap_postgres::sql::Session;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::wait::Wait;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -4,10 +4,9 @@
 use std::path::Path;
 
 use nix::unistd::{AccessFlags, eaccess};
+use pgleap_host::pg;
 use pgleap_proto::agent::{BinariesFacts, ExtensionVersions};
 use pgleap_proto::node::Node;
-
-use crate::pg;
 
 /// Programs that the agent starts, on one node or another.
 const NEEDED: [&str; 14] = [

@@ -1,16 +1,15 @@
 //! Reads the configuration of a primary for a comparison with the other one. Secrets leave the host only as digests.
 
+use pgleap_host::pg::hba;
+use pgleap_host::upgrade::settings_table::{RAISED, is_per_cluster};
+use pgleap_host::{fence, patroni};
+use pgleap_postgres::sql::Session;
 use pgleap_proto::agent::{Configuration, ConfigurationItem, ConfigurationPart};
 use pgleap_proto::node::Node;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::redact::without_secrets;
+use pgleap_system::error::{Result, StepError, WithContext};
 use serde_json::Value;
-
-use crate::config::AgentConfig;
-use crate::error::redact::without_secrets;
-use crate::error::{Result, StepError, WithContext};
-use crate::pg::hba;
-use crate::pg::sql::Session;
-use crate::upgrade::settings_table::{RAISED, is_per_cluster};
-use crate::{fence, patroni};
 
 /// Each setting with its value unless the session overrides that, its text in the files, and whether it may be shown.
 /// `ALTER SYSTEM` is replicated, and a different value on the subscriber is intended.

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, eaccess};
+use pgleap_host::pg::data_dir::is_wal;
+use pgleap_host::pg::marker::first_entry;
 use pgleap_proto::agent::DirectoryFacts;
-
-use crate::config::AgentConfig;
-use crate::pg::data_dir::is_wal;
-use crate::pg::marker::first_entry;
+use pgleap_system::config::AgentConfig;
 
 pub(super) fn facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
     let directory = Path::new(path);

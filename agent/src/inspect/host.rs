@@ -1,10 +1,9 @@
 //! Facts about this machine.
 
 use pgleap_proto::agent::HostFacts;
-
-use crate::config::AgentConfig;
-use crate::error::redact::without_secrets;
-use crate::host::program::Program;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::redact::without_secrets;
+use pgleap_system::program::Program;
 
 pub(super) async fn facts(config: &AgentConfig) -> HostFacts {
     let first_line = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();

@@ -1,10 +1,9 @@
 //! Replication positions of one node, for the status screen. This module only reads.
 
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{LagReply, LagRequest, OriginPosition, SlotPosition};
 use pgleap_proto::node::Node;
-
-use crate::error::{Result, WithContext, required};
-use crate::pg::sql;
+use pgleap_system::error::{Result, WithContext, required};
 
 /// The object prefix: the name of every slot and subscription that pgleap creates begins with it.
 const PREFIX: &str = "pgleap_";
@@ -27,7 +26,7 @@ pub async fn lag(request: &LagRequest) -> Result<LagReply> {
         running: true,
         in_recovery: row.get("in_recovery"),
         lsn: sql::lsn(&row, "lsn")?.0,
-        slots: crate::pg::slots::by_database(&slots(&session).await?),
+        slots: pgleap_postgres::slots::by_database(&slots(&session).await?),
         origins: origins(&session, node).await?,
     })
 }

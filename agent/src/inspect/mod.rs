@@ -5,18 +5,13 @@ mod admission;
 mod archiver;
 mod binaries;
 mod configuration;
-mod database;
 mod directory;
 mod host;
 pub mod lag;
 mod outage;
 mod patroni;
 mod reach;
-mod refusals;
-mod server;
-pub mod service;
 pub mod statements;
-mod writes;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +19,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nix::unistd::{AccessFlags, eaccess};
+use pgleap_host::balancer;
+use pgleap_host::fence;
+use pgleap_host::pg::{control, hba};
+use pgleap_host::pooler::{self, Ends, SessionPools};
+use pgleap_host::service;
+use pgleap_postgres::facts;
+use pgleap_postgres::{neighbors, sql};
 use pgleap_proto::agent::{
     BalancerFacts, DirectoryFacts, InspectReply, InspectRequest, LoginsQuery, MoveFacts, NodeFacts,
     NodeQuery, PoolerFacts, PoolerLogins, ServerFacts, UnreadableFile,
@@ -31,18 +33,12 @@ use pgleap_proto::agent::{
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::traffic::{Balancer, CopyFacts, Neighbors, Pooler, Side};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Diagnostic, Result, WithCode, WithContext};
+use pgleap_system::mounts;
+use pgleap_system::wait::Wait;
 
-use crate::balancer;
-use crate::config::AgentConfig;
-use crate::copy::conversion;
-use crate::error::{Code, Diagnostic, Result, WithCode, WithContext};
-use crate::fence;
-use crate::host::mounts;
-use crate::pg::{control, hba, neighbors, sql};
-use crate::pooler::{self, Ends, SessionPools};
-use crate::wait::Wait;
-
-pub use server::{Connect, facts as server_facts};
+use crate::replication::copy::conversion;
 
 /// Replaces the operation's name in file names while there is no operation.
 const NO_OPERATION: &str = "check";
@@ -62,7 +58,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         return InspectReply { service: Some(service::facts(query, "").await), ..InspectReply::default() };
     }
     if let Some(node) = &request.neighbors_of {
-        let failed = |error: crate::error::StepError| Neighbors {
+        let failed = |error: pgleap_system::error::StepError| Neighbors {
             error: error.message.clone(),
             ..Neighbors::default()
         };
@@ -100,7 +96,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
 }
 
 async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &InspectRequest) -> PoolerFacts {
-    let (server_pids, unknown) = match crate::pooler::server_pids(config, pooler).await {
+    let (server_pids, unknown) = match pgleap_host::pooler::server_pids(config, pooler).await {
         Ok(server_pids) => (server_pids, String::new()),
         Err(error) => (Vec::new(), error.to_string()),
     };
@@ -195,13 +191,13 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
             if !query.fence_logins.is_empty() {
                 // If this query fails, reading the server's facts fails too and reports the cause.
                 facts.missing_logins =
-                    server::missing_roles(&session, &query.fence_logins).await.unwrap_or_default();
+                    facts::missing_roles(&session, &query.fence_logins).await.unwrap_or_default();
                 match try_fence(config, node, &query.fence_logins).await {
                     Ok(included) => facts.included_files = included,
                     Err(error) => facts.fence_refused = error.to_string(),
                 }
             }
-            match server::facts(node, &session, query).await {
+            match facts::read(node, &session, query).await {
                 Ok(mut server) => {
                     if query.for_switchover {
                         server.configuration = Some(configuration::facts(config, node, &session).await);
@@ -229,13 +225,13 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     facts.binaries = Some(binaries);
     if let Some(patroni) = &node.patroni {
         if query.expect_absent {
-            facts.patroni_to_come = Some(crate::patroni::to_come(config, node, patroni).await);
+            facts.patroni_to_come = Some(pgleap_host::patroni::to_come(config, node, patroni).await);
         } else {
             facts.patroni = Some(patroni::facts(config, node, patroni).await);
         }
     }
     if let Some(seed) = &query.seed_patroni {
-        facts.patroni_seed = Some(crate::patroni::seed_facts(config, node, seed).await);
+        facts.patroni_seed = Some(pgleap_host::patroni::seed_facts(config, node, seed).await);
     }
     facts
 }

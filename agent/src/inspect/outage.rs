@@ -3,16 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::pg::marker;
+use pgleap_host::pg::server_log::{ServerLog, complaint};
 use pgleap_proto::agent::Outage;
 use pgleap_proto::node::Node;
-
-use crate::config::AgentConfig;
-use crate::error::redact::redacted;
-use crate::error::{Code, StepError};
-use crate::host::mounts;
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::marker;
-use crate::pg::server_log::{ServerLog, complaint};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::redact::redacted;
+use pgleap_system::error::{Code, StepError};
+use pgleap_system::mounts;
 
 /// With fewer free bytes a server cannot create another WAL segment.
 const WAL_SEGMENT_BYTES: u64 = 16 << 20;

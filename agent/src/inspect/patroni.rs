@@ -1,14 +1,13 @@
 //! Facts about a node's Patroni, for `check`. This module only reads.
 
 use pgleap_common::patroni::{Cluster, Status};
+use pgleap_host::fence;
+use pgleap_host::patroni::{Daemon, member_name, permanent_slot, required_standbys, rest, source};
 use pgleap_proto::agent::{PatroniFacts, PatroniMember};
 use pgleap_proto::node::{Node, Patroni};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Result, WithContext};
 use serde_json::Value;
-
-use crate::config::AgentConfig;
-use crate::error::{Result, WithContext};
-use crate::fence;
-use crate::patroni::{Daemon, member_name, permanent_slot, required_standbys, rest, source};
 
 /// Queries Patroni's REST API. An error is part of the facts.
 pub async fn facts(config: &AgentConfig, node: &Node, patroni: &Patroni) -> PatroniFacts {

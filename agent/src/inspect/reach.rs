@@ -1,11 +1,10 @@
 //! Checks whether this host can reach another node's PostgreSQL in the same way as standbys and subscriptions
 //! will: by libpq, with its password file and TLS mode.
 
+use pgleap_host::pg;
 use pgleap_proto::agent::ReachFacts;
 use pgleap_proto::node::{Conninfo, Node};
-
-use crate::error::{Code, StepError};
-use crate::pg;
+use pgleap_system::error::{Code, StepError};
 
 /// libpq has no error codes for failed connections. Programs run in the C locale, so its messages are in English.
 const UNREACHABLE_MESSAGES: [&str; 6] =

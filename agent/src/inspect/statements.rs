@@ -7,12 +7,11 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_proto::agent::{PlannedStatement, Statement, StatementsReply, StatementsRequest};
 use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, StepError, WithContext};
 use tokio_postgres::Row;
-
-use crate::error::{Result, StepError, WithContext};
-use crate::pg::sql::{self, Session, ident, literal};
 
 /// Where the extension `pg_stat_statements` is: one place shows the statements of all databases.
 struct Statistics {
@@ -42,7 +41,7 @@ FROM pg_database d, pg_roles r WHERE d.datname = current_database() AND r.rolnam
 
 /// Returns the plans of the request's statements, or of the `top` most expensive ones if there are none.
 pub async fn read(request: &StatementsRequest) -> Result<StatementsReply> {
-    let node = crate::error::required(&request.node, "node")?;
+    let node = pgleap_system::error::required(&request.node, "node")?;
     let seconds = if request.sql.is_empty() { 0.0 } else { run(node, request).await? };
     let extension = statistics(node).await?;
     let statements = match (&extension, request.statements.is_empty()) {

@@ -2,13 +2,13 @@
 //! missing, and a node in an unknown state never passes.
 
 use pgleap_common::units::count;
+use pgleap_host::balancer::Fitness;
 use pgleap_proto::side::Side;
 use serde_json::{Value, json};
 
 use super::primaries::STALE_US;
 use super::reads::bounds::Bounds;
 use super::sampler::Sample;
-use crate::balancer::Fitness;
 
 /// A health endpoint, as in Patroni's REST API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_common::statements;
+use pgleap_postgres::shared;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::time::Instant;
 
 use super::in_flight::InFlight;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::globals::{self, legacy};
-use crate::pg::shared;
-use crate::pg::sql::{self, Session};
+use crate::replication::globals::{self, legacy};
 
 /// The longest time for which one heartbeat may delay a fence.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);

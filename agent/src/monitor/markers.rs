@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::Cluster;
+use pgleap_system::clock::now_us;
+use pgleap_system::error::{Result, WithContext};
 
 use super::in_flight::InFlight;
 use super::primaries::{Primaries, STALE_US};
-use crate::error::{Result, WithContext};
-use crate::host::clock::now_us;
-use crate::pg::sql::{self, Session};
 use crate::switchover::left_ddl::IS_INCOMPLETE;
 
 /// How long a sample waits for the databases. A later result goes into a later sample.

@@ -4,12 +4,12 @@ use std::time::UNIX_EPOCH;
 
 use pgleap_common::metrics::Page;
 use pgleap_common::tls::TlsIdentity;
+use pgleap_system::clock::now_us;
 
 use super::node::MonitoredNode;
 use super::nodes::NodeMonitors;
 use super::primaries::STALE_US;
-use crate::host::clock::now_us;
-use crate::wal_guard::WalGuards;
+use crate::replication::wal_guard::WalGuards;
 
 pub(super) fn page(tls: &TlsIdentity, nodes: &NodeMonitors, wal: &WalGuards) -> Page {
     let (mut page, own) = (Page::default(), tls.peer());

@@ -28,6 +28,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::pg::history;
+use pgleap_host::state::events;
+use pgleap_host::state::fencing_tokens::FencingToken;
+use pgleap_host::task::{Scope, lock};
 use pgleap_proto::agent::{DdlReply, NodeDdlRequest, TasksReply, TasksRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -35,19 +39,14 @@ use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::{
     ApplyRate, Fork, NodeRequest, ObserveReply, ObserveRequest, RouteReadsReply, RouteReadsRequest,
 };
+use pgleap_system::clock;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Result, StepError};
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::AgentConfig;
-use crate::error::{Code, Result, StepError};
-use crate::host::clock;
-use crate::pg::history;
-use crate::state::events;
-use crate::state::fencing_tokens::FencingToken;
-use crate::task::{Scope, lock};
-use crate::validate::record;
-
-use crate::wal_guard::WalGuards;
+use crate::replication::validate::record;
+use crate::replication::wal_guard::WalGuards;
 use nodes::NodeMonitors;
 use primaries::STALE_US;
 use sampler::{Sample, Sampler};
@@ -92,8 +91,8 @@ impl Monitor {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
         tasks::fences::start(&host);
-        crate::balancer::start(&host);
-        crate::continuity::start(&host);
+        pgleap_host::balancer::start(&host);
+        crate::replication::continuity::start(&host);
         Ok(Arc::new(Monitor { host, config, monitors, wal, _ended: guard }))
     }
 
@@ -107,7 +106,7 @@ impl Monitor {
     }
 
     pub(crate) async fn resolve_ddl(&self, request: NodeDdlRequest) -> Result<DdlReply> {
-        let reply = crate::resync::manual::run(&request).await?;
+        let reply = crate::replication::resync::manual::run(&request).await?;
         // The operator's next command may be a switchover.
         let own = request.cluster.zip(request.node);
         if let Some(monitored) =
@@ -123,10 +122,16 @@ impl Monitor {
         token: FencingToken,
         request: RouteReadsRequest,
     ) -> Result<RouteReadsReply> {
-        let balancer = crate::error::required(&request.balancer, "balancer")?;
+        let balancer = pgleap_system::error::required(&request.balancer, "balancer")?;
         let writer = Side::of_message(request.writer);
-        crate::balancer::route(&self.config.state_dir, &token.operation, balancer, request.percent, writer)
-            .await
+        pgleap_host::balancer::route(
+            &self.config.state_dir,
+            &token.operation,
+            balancer,
+            request.percent,
+            writer,
+        )
+        .await
     }
 
     /// Whether the database with this forward slot is being monitored on a node.
@@ -141,7 +146,7 @@ impl Monitor {
     }
 
     pub(crate) async fn observe(&self, request: ObserveRequest) -> Result<ObserveReply> {
-        let node = crate::error::required(&request.node, "node")?;
+        let node = pgleap_system::error::required(&request.node, "node")?;
         let monitored = self.monitors.node(&request.operation, &node.name);
         // A request that names the cluster asks for more, and always gets a new sample.
         let newest =

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::events;
+use pgleap_host::task::{Role, Subject, lock};
+use pgleap_postgres::shared;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::{Cluster, Condition, SlotAt, StrayRows};
+use pgleap_system::clock::now_us;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::Result;
 
 use super::health::NodeView;
 use super::reads::bounds::Bounds;
 use super::sampler::Sample;
-use crate::config::AgentConfig;
-use crate::error::Result;
-use crate::globals;
-use crate::host::clock::now_us;
-use crate::pg::shared;
-use crate::state::events;
-use crate::task::{Role, Subject, lock};
+use crate::replication::globals;
 
 /// Who has found a condition, and in which database. Each source replaces its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

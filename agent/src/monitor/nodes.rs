@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, Weak};
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::records;
+use pgleap_host::task::{Scope, lock, table};
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Cluster;
+use pgleap_system::error::{Result, required};
 use tokio_util::sync::DropGuard;
 
 use super::node::MonitoredNode;
 use super::primaries::Primaries;
 use super::tasks;
-use crate::continuity;
-use crate::error::{Result, required};
-use crate::state::records;
-use crate::task::{Scope, lock, table};
-use crate::wal_guard::GuardedSlots;
+use crate::replication::continuity;
+use crate::replication::wal_guard::GuardedSlots;
 
 /// Operation and name of a record.
 type Key = (String, String);

@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::task::{Scope, Task, table};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{LeadershipReply, LeadershipRequest};
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{Cluster, Leader};
+use pgleap_system::clock::now_us;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Result, StepError};
+use pgleap_system::peer_client;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use tonic::transport::Channel;
 
 use super::in_flight::InFlight;
 use super::lag::{Trail, Writer};
-use crate::config::AgentConfig;
-use crate::error::{Result, StepError};
-use crate::host::clock::now_us;
-use crate::peer_client;
-use crate::task::{Scope, Task, table};
 
 /// An observation that is older than this counts as missing.
 pub const STALE_US: i64 = 3_000_000;

@@ -3,20 +3,20 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use pgleap_host::fence::Scheduler;
+use pgleap_host::pg::apply::ApplyWatch;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::{ApplyState, SideDatabase, SlotAt, SlotState};
+use pgleap_system::clock::now_us;
+use pgleap_system::error::{Result, WithContext};
 
 use super::lag::{self, DatabaseProgress, Lag, NodeProgress};
 use super::markers::Markers;
 use super::primaries::Primaries;
-use crate::error::{Result, WithContext};
-use crate::fence::Scheduler;
-use crate::host::clock::now_us;
-use crate::pg::apply::ApplyWatch;
-use crate::pg::sql::{self, Session};
 
 /// A node at one moment.
 #[derive(Debug, Clone, PartialEq)]
@@ -170,7 +170,7 @@ impl Sampler {
         let server = self.server().await.map_err(|error| error.to_string());
         let at_us = now_us();
         let state = match &self.session {
-            Some(session) => crate::fence::state_by(session).await.ok(),
+            Some(session) => pgleap_host::fence::state_by(session).await.ok(),
             None => None,
         };
         if server.is_err() {

@@ -1,9 +1,11 @@
-//! Runs [`crate::throughput`] for each primary: from the step `catch_up` on, and then from the node's own record.
+//! Runs [`crate::replication::throughput`] for each primary: from the step `catch_up` on, and then from the node's own record.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::records::{self, CatchingUp};
+use pgleap_host::task::Scope;
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::ApplyRate;
 use tokio::sync::watch;
@@ -11,9 +13,7 @@ use tokio_util::sync::DropGuard;
 
 use super::node::MonitoredNode;
 use super::tasks::resync::replication;
-use crate::state::records::{self, CatchingUp};
-use crate::task::Scope;
-use crate::throughput::{self, Replication};
+use crate::replication::throughput::{self, Replication};
 
 /// Operation and node.
 type Key = (String, String);

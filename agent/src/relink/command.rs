@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use pgleap_system::program::Program;
+
 use super::layout::dotted;
 use super::walk::PER_NODE_FILES;
-use crate::host::program::Program;
 
 /// The name that rsync's messages give the remote host. `pgleap-agent rsh` knows its address.
 pub const HOST: &str = "leader";

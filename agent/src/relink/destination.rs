@@ -5,12 +5,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use pgleap_proto::node::Node;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::command::{contents, excluded};
 use super::layout::{Pair, check_path, dotted, standby_tablespace};
 use super::remote::Layout;
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
 
 /// One run of rsync.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,8 +7,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use pgleap_proto::node::{Node, TablespaceMap};
-
-use crate::error::{Code, Result, StepError};
+use pgleap_system::error::{Code, Result, StepError};
 
 /// Two directories, and the nearest directory above both.
 #[derive(Debug, Clone, PartialEq, Eq)]

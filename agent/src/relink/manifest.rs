@@ -16,6 +16,7 @@ use futures::{Stream, StreamExt as _};
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::manifest_entry::Kind;
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest};
+use pgleap_system::config::AgentConfig;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -24,7 +25,6 @@ use super::digest::{self, Method};
 use super::mask::Fork;
 use super::offer::{self, Offer};
 use super::walk::{LocalEntry, Root, walk};
-use crate::config::AgentConfig;
 
 /// Number of files to hash at the same time. Two keep one disk busy and leave processors for other work.
 pub const HASH_CONCURRENCY: usize = 2;

@@ -10,11 +10,11 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use pgleap_common::tls::{Peer, Role};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::arguments::{SenderRequest, Source};
-use crate::error::{Code, Result, StepError, WithContext};
 
 /// The directories that the standbys of a primary may read. The paths contain no symbolic links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +75,8 @@ impl Offer {
     pub fn save(&self, state_dir: &Path) -> Result<()> {
         let path = file(state_dir, &self.operation)?;
         let write = || -> io::Result<()> {
-            crate::host::durable::private_directory(&state_dir.join("offers"))?;
-            crate::host::durable::write(&path, &serde_json::to_vec_pretty(self)?)
+            pgleap_system::durable::private_directory(&state_dir.join("offers"))?;
+            pgleap_system::durable::write(&path, &serde_json::to_vec_pretty(self)?)
         };
         write().with_context(|| format!("could not write {}", path.display()))
     }
@@ -84,7 +84,7 @@ impl Offer {
     /// Withdraws the offer. Succeeds if there is none.
     pub fn remove(state_dir: &Path, operation: &str) -> Result<()> {
         let path = file(state_dir, operation)?;
-        crate::host::durable::remove(&path).with_context(|| path.display().to_string())
+        pgleap_system::durable::remove(&path).with_context(|| path.display().to_string())
     }
 
     /// Why the offer is invalid, if it is.

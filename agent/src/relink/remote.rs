@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::peer_client;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
 use super::offer::OfferedTablespace;
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::peer_client;
 
 /// How long to wait for an agent that is unreachable. It may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(120);

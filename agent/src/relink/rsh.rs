@@ -13,12 +13,12 @@ use futures::StreamExt as _;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use pgleap_common::tls::TlsFiles;
 use pgleap_proto::agent::{RsyncFrame, RsyncOpen, rsync_frame};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::peer_client;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::serve::{FRAME_BYTES, MAX_QUEUED_FRAMES};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::peer_client;
 
 /// Exit code for a failed connection, as with ssh. rsync then reports a closed connection.
 const CONNECTION_FAILED: u8 = 255;

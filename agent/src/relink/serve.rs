@@ -12,18 +12,17 @@ use std::process::{ExitStatus, Stdio};
 use futures::{Stream, StreamExt as _};
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{RsyncFrame, RsyncOpen, rsync_frame};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, StepError};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::error::{Code, StepError};
-
 use super::arguments;
 use super::filters::RuleFilter;
 use super::offer::{self, Offer};
-use crate::config::AgentConfig;
 
 /// Bytes of one frame.
 pub const FRAME_BYTES: usize = 128 * 1024;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use pgleap_common::failpoint;
 use pgleap_proto::agent::{Blocked, Done, Finished, finished};
 use pgleap_proto::step::Output;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::{Run, Runner, failed};
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
 use crate::step::{Probe, Step};
 
 /// How long the short programs of a cancelled step may take to exit.

@@ -17,20 +17,20 @@ use std::sync::Arc;
 use pgleap_common::failpoint;
 use pgleap_common::service;
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::journal::{Accepted, Journal, JournalError, Start, is_undo};
 use pgleap_proto::agent::{FencingToken, Finished, StepEvent, StepRequest, finished};
 use pgleap_proto::step::{Action, Rehearse, action};
 use pgleap_proto::traffic::WalGuard;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::context::{Context, REHEARSAL};
+use pgleap_system::error::{Code, Diagnostic, StepError};
+use pgleap_system::jobs::Jobs;
+use pgleap_system::program::in_flight::InFlight;
+use pgleap_system::report::Reporter;
 use tokio::sync::{Mutex, broadcast, oneshot, watch};
 use tokio::task::AbortHandle;
 use tracing::Instrument as _;
 
-use crate::config::AgentConfig;
-use crate::context::{Context, REHEARSAL};
-use crate::error::{Code, Diagnostic, StepError};
-use crate::host::jobs::Jobs;
-use crate::host::program::in_flight::InFlight;
-use crate::report::Reporter;
-use crate::state::journal::{Accepted, Journal, JournalError, Start, is_undo};
 use crate::step::Step;
 
 /// Finds the step that performs an action: [`crate::step::of`], or a fake in tests.

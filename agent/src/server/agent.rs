@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::pooler::Ends;
+use pgleap_host::state::evidence;
+use pgleap_host::state::journal::JournalError;
+use pgleap_host::state::readers;
 use pgleap_proto::agent::agent_server::Agent;
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{
@@ -13,21 +17,17 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::step::Rehearse;
 use pgleap_proto::traffic::Pooler;
+use pgleap_system::error::required;
+use pgleap_system::jobs;
 use tonic::{Request, Response, Status};
 
 use super::callers::Callers;
 use super::{Host, ReplyStream, comparison, events, facts, journal_failure, task_failure};
-use crate::definitions;
-use crate::error::required;
-use crate::host::jobs;
 use crate::inspect::statements;
-use crate::pooler::Ends;
+use crate::replication::definitions;
+use crate::replication::validate;
 use crate::run::{RunError, Runner};
-use crate::state::evidence;
-use crate::state::journal::JournalError;
-use crate::state::readers;
 use crate::step::convert::halt_standby;
-use crate::validate;
 
 pub(super) struct AgentService {
     pub(super) host: Arc<Host>,
@@ -35,7 +35,7 @@ pub(super) struct AgentService {
     pub(super) callers: Callers,
     pub(super) definitions: Arc<definitions::Recent>,
     pub(super) tls: TlsIdentity,
-    pub(super) tasks: crate::task::Scope,
+    pub(super) tasks: pgleap_host::task::Scope,
 }
 
 #[tonic::async_trait]
@@ -105,19 +105,21 @@ impl Agent for AgentService {
             );
             let (operation, ends) =
                 (&request.checked_operation, Ends::toward(request.subscriber(), pooler, old, new));
-            let mut driver = crate::pooler::of(&self.host.config, operation, pooler)?;
+            let mut driver = pgleap_host::pooler::of(&self.host.config, operation, pooler)?;
             if operation.is_empty() {
                 return driver.stats(&ends).await;
             }
             driver.check_client_path(&ends).await?;
-            crate::pooler::member::check(&self.tasks, operation, pooler).map(|()| PoolerStatsReply::default())
+            pgleap_host::pooler::member::check(&self.tasks, operation, pooler)
+                .map(|()| PoolerStatsReply::default())
         };
         stats.await.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
 
     async fn waiting(&self, request: Request<Pooler>) -> Result<Response<WaitingReply>, Status> {
         self.callers.reads(&request, "count waiting clients")?;
-        let counted = async { crate::pooler::of(&self.host.config, "", request.get_ref())?.waiting().await };
+        let counted =
+            async { pgleap_host::pooler::of(&self.host.config, "", request.get_ref())?.waiting().await };
         let clients = counted.await.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
         Ok(Response::new(WaitingReply { clients }))
     }
@@ -132,9 +134,13 @@ impl Agent for AgentService {
                 jobs::forget(state_dir, operation);
                 let removals = [
                     readers::forget(state_dir, operation),
-                    crate::state::records::forget::<crate::copy::meter::MaxRate>(state_dir, operation),
-                    crate::state::records::forget::<pgleap_proto::agent::AgentEvent>(state_dir, operation),
-                    crate::globals::forget(state_dir, operation),
+                    pgleap_host::state::records::forget::<crate::replication::copy::meter::MaxRate>(
+                        state_dir, operation,
+                    ),
+                    pgleap_host::state::records::forget::<pgleap_proto::agent::AgentEvent>(
+                        state_dir, operation,
+                    ),
+                    crate::replication::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),
                     halt_standby::forget(state_dir, operation),

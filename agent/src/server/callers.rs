@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use pgleap_common::tls::{Peer, Role};
+use pgleap_host::state::journal::{Journal, OtherGroup};
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
+use pgleap_system::error::{Code, Diagnostic};
 use tonic::{Request, Status};
 
 use super::{journal_failure, task_failure};
-use crate::error::{Code, Diagnostic};
-use crate::state::journal::{Journal, OtherGroup};
 
 /// Checks the calls of coordinators.
 #[derive(Debug, Clone)]

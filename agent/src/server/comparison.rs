@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::records;
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Done, Finished, finished};
 use pgleap_proto::step::{KeepTraffic, Output, ValidatedOutput, output};
+use pgleap_system::error::redact::redacted;
+use pgleap_system::error::{Code, Result, StepError, required};
+use pgleap_system::report::Reporter;
 use tokio::sync::watch;
 
 use super::Host;
-use crate::error::redact::redacted;
-use crate::error::{Code, Result, StepError, required};
-use crate::report::Reporter;
-use crate::resync::Resync;
+use crate::replication::resync::Resync;
+use crate::replication::validate::indexes;
+use crate::replication::validate::request::{Compare, until_switchover};
 use crate::run::Watch;
-use crate::state::records;
 use crate::switchover::handover::Background;
-use crate::validate::indexes;
-use crate::validate::request::{Compare, until_switchover};
 
 /// Starts the comparison, and returns its events and its future outcome.
 pub(super) fn run(host: &Arc<Host>, tls: &TlsIdentity, request: CompareRequest) -> Watch {

@@ -15,8 +15,8 @@ use tonic::{Request, Response, Status};
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream, task_failure};
-use crate::copy::snapshot::{self, Snapshot};
-use crate::copy::{configuration, large_objects, reader, schema};
+use crate::replication::copy::snapshot::{self, Snapshot};
+use crate::replication::copy::{configuration, large_objects, reader, schema};
 
 type Reply<T> = Result<Response<T>, Status>;
 

@@ -3,20 +3,20 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use pgleap_host::state::fencing_tokens::FencingTokens;
 use pgleap_proto::agent::databases_server::Databases;
 use pgleap_proto::agent::{
     DatabaseAction, DatabaseReply, DatabaseRequest, ListDatabasesReply, ListDatabasesRequest,
 };
+use pgleap_system::error::StepError;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use super::callers::Callers;
 use super::traffic::refused;
 use crate::databases::{self, Database};
-use crate::error::StepError;
 use crate::monitor::Monitor;
 use crate::run::Runner;
-use crate::state::fencing_tokens::FencingTokens;
 
 pub(super) struct DatabaseService {
     pub(super) callers: Callers,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use pgleap_host::state::journal::Journal;
 use pgleap_proto::agent::{Finished, StepEvent, step_event};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -11,7 +12,6 @@ use tonic::Status;
 
 use super::ReplyStream;
 use crate::run::{RunError, Watch};
-use crate::state::journal::Journal;
 
 /// Number of events that are buffered for a slow caller. If there are more, the oldest ones are dropped.
 const BUFFERED_EVENTS: usize = 64;
@@ -77,7 +77,7 @@ mod tests {
     use futures::StreamExt;
 
     use super::*;
-    use crate::report::Reporter;
+    use pgleap_system::report::Reporter;
 
     fn outcome(already: bool) -> Finished {
         use pgleap_proto::agent::{Done, finished};

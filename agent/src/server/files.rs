@@ -3,10 +3,10 @@
 use futures::TryStreamExt as _;
 use pgleap_common::tls::Peer;
 use pgleap_proto::agent::{ManifestEntry, ManifestRequest, RsyncFrame};
+use pgleap_system::error::Diagnostic;
 use tonic::{Status, Streaming};
 
 use super::{Host, ReplyStream};
-use crate::error::Diagnostic;
 use crate::relink;
 
 /// Input and output of an rsync sender. It only reads, and only files that were offered to this peer.

@@ -4,12 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use pgleap_common::tls::Peer;
+use pgleap_postgres::lease::{Lease, lease};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::{large_objects, neighbors, shared, unlogged};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::handover_source_server::HandoverSource;
 use pgleap_proto::traffic::{
     ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SchemaReply,
     SchemaRequest, SourceRequest, SubscriptionsReply, UnloggedRowsRequest,
 };
+use pgleap_system::error::{Code, StepError, WithContext};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -17,10 +21,6 @@ use tonic::{Request, Response, Status};
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
-use crate::error::{Code, StepError, WithContext};
-use crate::pg::lease::{Lease, lease};
-use crate::pg::sql::{self, Session};
-use crate::pg::{large_objects, neighbors, shared, unlogged};
 
 pub(super) struct HandoverService {
     pub(super) host: Arc<Host>,
@@ -60,8 +60,13 @@ impl HandoverSource for HandoverService {
         let SchemaRequest { source, tag, major } = request.into_inner();
         let SourceRequest { node, database } = source.unwrap_or_default();
         let node = offered_secrets(&self.host, &peer, node.as_ref(), |offered| *offered == database)?;
-        let dumped =
-            crate::copy::schema::dump(&node, &database, (&tag, major), &self.host.config.state_dir).await;
+        let dumped = crate::replication::copy::schema::dump(
+            &node,
+            &database,
+            (&tag, major),
+            &self.host.config.state_dir,
+        )
+        .await;
         dumped.map(Response::new).map_err(failed)
     }
 

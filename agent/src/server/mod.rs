@@ -3,7 +3,7 @@
 //! | service | for | methods are in |
 //! | --- | --- | --- |
 //! | `Agent` | coordinators | `agent.rs`: `Hello` and `Offer`; `RunStep` and `Rehearse` go to [`crate::run`], `Inspect` and `Lag` to `facts.rs`, `Compare` to `comparison.rs` |
-//! | `Traffic` | coordinators | `traffic.rs`: to [`crate::pooler`], [`crate::switchover`] and [`crate::monitor`] |
+//! | `Traffic` | coordinators | `traffic.rs`: to [`pgleap_host::pooler`], [`crate::switchover`] and [`crate::monitor`] |
 //! | `Databases` | coordinators | `databases.rs`: to [`crate::databases`] |
 //! | `Peer` | other agents | `peer.rs`: reads only; `files.rs` for relinking, `rows.rs` for the content of databases |
 //!
@@ -35,6 +35,9 @@ use std::time::Duration;
 
 use futures::Stream;
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::pooler::Poolers;
+use pgleap_host::state::fencing_tokens::FencingTokens;
+use pgleap_host::state::journal::{Journal, JournalError};
 use pgleap_proto::agent::agent_server::AgentServer;
 use pgleap_proto::agent::databases_server::DatabasesServer;
 use pgleap_proto::agent::peer_server::PeerServer;
@@ -44,23 +47,19 @@ use pgleap_proto::traffic::copy_source_server::CopySourceServer;
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
 use pgleap_proto::traffic::throughput_server::ThroughputServer;
 use pgleap_proto::traffic::traffic_server::TrafficServer;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::Diagnostic;
+use pgleap_system::peer_client::{CONNECTION_WINDOW, STREAM_WINDOW};
+use pgleap_system::program;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::server::Router;
 use tower::layer::util::{Identity, Stack};
 
-use crate::config::AgentConfig;
-use crate::error::Diagnostic;
-use crate::host::program;
 use crate::monitor::{Monitor, NoPort};
-use crate::pooler::Poolers;
 use crate::run::{Runner, StepTable};
-use crate::state::fencing_tokens::FencingTokens;
-use crate::state::journal::{Journal, JournalError};
 use crate::switchover::{Memory, SwitchoverService};
-
-use crate::peer_client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use refusals::RefusalLog;
 pub use startup::{Ready, StartError, prepare, problems};
 
@@ -124,7 +123,7 @@ impl Server {
         // Comes after the port is bound: an agent that cannot serve does not count as a new incarnation.
         journal.begin()?;
         let callers = callers::Callers::new(journal.clone(), &config.host);
-        crate::fence::resume(&config);
+        pgleap_host::fence::resume(&config);
         let memory = Memory::of_machine(&journal.identity().journal, &config.state_dir);
         let tokens = FencingTokens::new(journal.clone());
         let monitor = Monitor::new(config.clone(), identity.clone())

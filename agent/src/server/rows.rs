@@ -2,19 +2,19 @@
 //! nodes and databases that were offered to it.
 
 use pgleap_common::tls::Peer;
+use pgleap_host::state::readers::{self, Offered};
+use pgleap_postgres::lease::lease;
 use pgleap_proto::agent::{
     GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
     ResyncReply, ResyncRequest, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply,
     SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
 use pgleap_proto::node::Node;
+use pgleap_system::error::{Diagnostic, StepError};
 use tonic::Status;
 
 use super::Host;
-use crate::error::{Diagnostic, StepError};
-use crate::globals::{publisher, user_mappings};
-use crate::pg::lease::lease;
-use crate::state::readers::{self, Offered};
+use crate::replication::globals::{publisher, user_mappings};
 
 /// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
 /// then read every node.
@@ -88,7 +88,7 @@ pub(super) async fn user_mappings(
 /// The publisher's part of a resynchronization. It needs an explicit offer, because it writes.
 pub(super) async fn resync(host: &Host, peer: &Peer, request: ResyncRequest) -> Result<ResyncReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
-    crate::resync::publisher::answer(&node, &request).await.map_err(failed)
+    crate::replication::resync::publisher::answer(&node, &request).await.map_err(failed)
 }
 
 /// A part of a schema snapshot. It needs an explicit offer, because definitions may contain secrets.
@@ -102,7 +102,7 @@ pub(super) async fn schema_snapshot(
     if !readers::offers_schemas(state_dir, &request.operation, &peer.name, node).map_err(failed)? {
         return Err(not_offered(&format!("the schema of node {node}"), peer));
     }
-    crate::definitions::copies::answer(state_dir, request).await.map_err(failed)
+    crate::replication::definitions::copies::answer(state_dir, request).await.map_err(failed)
 }
 
 /// The tables of one database that validation compares.
@@ -112,7 +112,7 @@ pub(super) async fn tables(
     mut request: TablesRequest,
 ) -> Result<TablesReply, Status> {
     request.node = offered_database(host, peer, request.node, &request.database)?;
-    crate::validate::tables::tables(request).await.map_err(failed)
+    crate::replication::validate::tables::tables(request).await.map_err(failed)
 }
 
 /// The WAL positions of a node on this host and of its logical slots.
@@ -125,7 +125,9 @@ pub(super) async fn slot_positions(
     if let Some(offered) = offered(host, peer, request.node.as_ref())? {
         (request.node, databases) = (Some(offered.node), Some(offered.databases));
     }
-    crate::validate::positions::slot_positions(request, databases.as_deref()).await.map_err(failed)
+    crate::replication::validate::positions::slot_positions(request, databases.as_deref())
+        .await
+        .map_err(failed)
 }
 
 /// Hashes of a part of one table.
@@ -135,7 +137,7 @@ pub(super) async fn hash_rows(
     mut request: HashRowsRequest,
 ) -> Result<HashRowsReply, Status> {
     request.node = offered_database(host, peer, request.node, &request.database)?;
-    crate::validate::hash::hash_rows(request).await.map_err(failed)
+    crate::replication::validate::hash::hash_rows(request).await.map_err(failed)
 }
 
 /// Whether a node on this host accepts writes.

@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
-
-use crate::config::AgentConfig;
-use crate::state::journal::{Journal, JournalError};
+use pgleap_host::state::journal::{Journal, JournalError};
+use pgleap_system::config::AgentConfig;
 
 /// Why the agent cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +79,7 @@ pub struct Ready {
 pub fn prepare(config: AgentConfig) -> Result<Ready, StartError> {
     let identity = identity(&config)?;
     let state_dir = &config.state_dir;
-    crate::host::durable::private_directory(state_dir)
+    pgleap_system::durable::private_directory(state_dir)
         .map_err(|source| StartError::Directory { path: state_dir.clone(), source })?;
     private(state_dir, "chmod 700")?;
     let journal = Arc::new(Journal::open(state_dir)?);

@@ -1,7 +1,8 @@
-//! The service of [`crate::throughput`]. A call ends when its caller disconnects.
+//! The service of [`crate::replication::throughput`]. A call ends when its caller disconnects.
 
 use std::sync::Arc;
 
+use pgleap_host::state::records;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::throughput_server::Throughput;
@@ -9,6 +10,7 @@ use pgleap_proto::traffic::{
     AnalyzeTablesReply, ApplyRatesReply, ChangeBatch, ChangesRequest, Cluster, DecodingReply,
     DecodingRequest, HotPages, LimitCopyReply, LimitCopyRequest, NodeRequest, PrewarmReply, PrewarmRequest,
 };
+use pgleap_system::error::{Code, StepError};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -17,11 +19,9 @@ use super::callers::Callers;
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
-use crate::copy::meter::MaxRate;
-use crate::error::{Code, StepError};
 use crate::monitor::Monitor;
-use crate::state::records;
-use crate::throughput::{prewarm, publisher};
+use crate::replication::copy::meter::MaxRate;
+use crate::replication::throughput::{prewarm, publisher};
 
 pub(super) struct ThroughputService {
     pub(super) host: Arc<Host>,

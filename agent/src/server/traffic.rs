@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use pgleap_host::pooler::Poolers;
+use pgleap_host::state::fencing_tokens::{FencingTokens, TokenError};
+use pgleap_host::state::journal::JournalError;
 use pgleap_proto::traffic::traffic_server::Traffic;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmPoolerReply, ArmPoolerRequest, ArmSourceReply, ArmSourceRequest,
@@ -12,14 +15,11 @@ use pgleap_proto::traffic::{
     ResumeReply, ResumeRequest, RouteReadsReply, RouteReadsRequest, SealReply, SealRequest, SettleReply,
     SettleRequest, WarmUpReply, WarmUpRequest,
 };
+use pgleap_system::error::StepError;
 use tonic::{Code, Request, Response, Status};
 
 use super::callers::Callers;
-use crate::error::StepError;
 use crate::monitor::Monitor;
-use crate::pooler::Poolers;
-use crate::state::fencing_tokens::{FencingTokens, TokenError};
-use crate::state::journal::JournalError;
 use crate::switchover::SwitchoverService;
 
 pub(super) struct TrafficService {

@@ -11,14 +11,13 @@ pub mod upgrade;
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::pg::marker;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, Output};
-
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::marker;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
 /// What a step finds before it acts.
 #[derive(Debug, Clone, PartialEq)]

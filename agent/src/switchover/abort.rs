@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use pgleap_common::units::count;
+use pgleap_host::fence::{self, Content};
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_postgres::{sql, subscription_owner};
 use pgleap_proto::traffic::{AbortReply, AbortRequest, Side};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::lock_out::open_when_started;
 use super::sessions::Sessions;
-use super::view::{View, missing_field};
 use super::{Call, handover, open, own_subscriptions};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{self, Content};
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::{sql, subscription_owner};
+use crate::replication::view::{View, missing_field};
 
 /// How long client sessions may take to exit on a node that has to be fenced.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
     let writer = Side::try_from(request.writer).ok().filter(|writer| *writer != Side::Unspecified);
     let writer = writer.ok_or_else(|| missing_field("writer"))?;
     let view = View::of(&call.config, request.cluster, request.side)?;
-    let _held = crate::fence::hold(view.node()).await;
+    let _held = pgleap_host::fence::hold(view.node()).await;
     if request.unopened {
         check_unopened(&view).await?;
     }

@@ -2,15 +2,15 @@
 //! promoted standby has not received their changes.
 
 use pgleap_common::statements::{self, schema_of};
+use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::subscriptions;
 use pgleap_proto::Lsn;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, Failover};
 use pgleap_proto::traffic::SlotAt;
+use pgleap_system::error::{Result, WithContext};
 
 use super::slots;
-use crate::error::{Result, WithContext};
-use crate::pg::sql::{Session, ident, literal};
-use crate::pg::subscriptions;
 
 /// Gives a disabled subscription its slot name, and moves its origin to the latest decision. It stays disabled.
 pub(crate) async fn restore_subscription(

@@ -1,12 +1,12 @@
 //! Lists the sessions whose open transactions delay a pause, and terminates them if the operator's policy
 //! allows it.
 
+use pgleap_postgres::lease;
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
+use pgleap_system::error::values::statement;
+use pgleap_system::error::{Result, WithContext};
 
-use super::view::missing_field;
-use crate::error::values::statement;
-use crate::error::{Result, WithContext};
-use crate::pg::lease;
+use crate::replication::view::missing_field;
 
 /// The reply contains at most this many characters of a statement.
 const MAX_QUERY_LENGTH: usize = 400;

@@ -6,18 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join, try_join, try_join_all, try_join3};
+use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::prepare::{Confirmed, Target, confirmed};
 use super::sessions::{Watch, make_durable};
 use super::workers::{self, Workers};
 use super::{Call, counters, globals, handover, own_subscriptions, quorum, sequences, slots, tables};
-use crate::continuity::skips;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ctl::{self, ServerState};
-use crate::wait::Wait;
+use crate::replication::continuity::skips;
 
 /// After this time without progress, the source writes another message that advances its slots, and the
 /// target wakes its apply workers.
@@ -26,7 +26,7 @@ const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
-    let held = crate::fence::hold(target.view.node()).await;
+    let held = pgleap_host::fence::hold(target.view.node()).await;
     // Sets the timeout first in each session, so that the server cancels every later wait in time.
     let set_timeout = target.sessions.limit(Duration::from_millis(request.timeout_ms.max(1)));
     let (view, sessions, session) = (&target.view, &target.sessions, target.sessions.any()?);

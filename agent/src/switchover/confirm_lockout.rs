@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
+use pgleap_host::fence;
+use pgleap_postgres::sql::ident;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SealReply, SealRequest};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use tokio::time::Instant;
 
 use super::prepare::Source;
 use super::sessions::{Database, Watch, check_none_prepared, flushed};
 use super::{Call, RETRY_HINT, slots};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence;
-use crate::pg::sql::ident;
-use crate::wait::Wait;
 
 pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> Result<SealReply> {
     let mut watch = Watch::start();
@@ -30,7 +30,7 @@ pub(super) async fn run(call: &Call, source: &Source, request: SealRequest) -> R
         return Err(StepError::new(Code::Internal, "the request and the fence have different WAL positions")
             .with_detail("This is a bug in pgleap."));
     }
-    let _held = crate::fence::hold(source.view.node()).await;
+    let _held = pgleap_host::fence::hold(source.view.node()).await;
     check_time(source, *deadline)?;
     check_no_clients(source).await?;
     check_slots_drained(source, Lsn(request.lsn), limit).await?;

@@ -1,13 +1,13 @@
-//! Makes sure that the target's [counters](crate::pg::counters) are not behind the source's.
+//! Makes sure that the target's [counters](pgleap_postgres::counters) are not behind the source's.
 
+use pgleap_postgres::counters;
 use pgleap_proto::agent::Counters;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::wait::Wait;
 
 use super::RETRY_HINT;
 use super::prepare::Target;
 use super::sessions::make_durable;
-use crate::error::{Code, Result, StepError};
-use crate::pg::counters;
-use crate::wait::Wait;
 
 /// Before the pause: puts them ahead, and returns them.
 pub(super) async fn put_ahead(target: &Target, source: Counters, limit: Wait) -> Result<Counters> {

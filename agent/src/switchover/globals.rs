@@ -1,9 +1,10 @@
 //! Replicates the source's roles and settings to the target before the decision.
 
+use pgleap_system::error::{Code, Result, StepError};
+
 use super::STATUS_HINT;
 use super::prepare::Target;
-use crate::error::{Code, Result, StepError};
-use crate::globals::{Pass, Report};
+use crate::replication::globals::{Pass, Report};
 
 /// Merges what has changed since the last merge. The source is fenced, so this is its final state. It runs
 /// while the target waits for the mark, because replayed DDL may need these changes.

@@ -3,15 +3,16 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pgleap_host::fence::{self, Content};
+use pgleap_host::pg::control;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_postgres::lease;
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{LeadershipReply, LeadershipRequest};
 use pgleap_proto::node::Node;
+use pgleap_system::error::Result;
 
-use super::view::missing_field;
-use crate::error::Result;
-use crate::fence::{self, Content};
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::lease;
-use crate::pg::{control, sql};
+use crate::replication::view::missing_field;
 
 /// Reads the state of the node. A node that is stopped, or accepts no connection, is reported as not
 /// running.

@@ -2,14 +2,14 @@
 //! statements every few seconds, which misses the last ones before the fence.
 
 use pgleap_common::statements::ddl::{COMPARE, GAP, RESYNC};
+use pgleap_host::upgrade::altered_settings::NOTICE_PREFIX;
+use pgleap_postgres::sql::{ident, literal};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Statement;
 
 use super::STATUS_HINT;
 use super::sessions::Database;
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::{ident, literal};
-use crate::upgrade::altered_settings::NOTICE_PREFIX;
+use crate::replication::view::View;
 
 /// The condition for rows of the table `ddl`. A switchover applies settings itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";

@@ -10,16 +10,16 @@
 
 use futures::future::try_join_all;
 use pgleap_common::units;
+use pgleap_host::pg;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::sql::{self, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SideDatabase, StrayRows};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::sessions::{Database, Sessions, make_durable};
 use super::slots;
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg;
-use crate::pg::ddl::{self, Installed};
-use crate::pg::sql::{self, ident};
+use crate::replication::view::View;
 
 /// Where the operator reads what to do with such rows.
 pub(super) const RUNBOOK_SECTION: &str = "docs/runbook.md, Local writes on the subscriber";

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::{try_join_all, try_join4};
+use pgleap_host::fence;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
+use pgleap_system::error::{Result, StepError, WithContext};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::lockout_record::{Record, Records};
 use super::prepare::Source;
 use super::sessions::{Watch, check_none_prepared, make_durable};
 use super::{Call, Operation, handover};
-use crate::error::{Result, StepError, WithContext};
-use crate::fence;
-use crate::globals::{self, legacy};
-use crate::pg::ctl::{self, ServerState};
-use crate::state::fencing_tokens::FencingToken;
+use crate::replication::globals::{self, legacy};
 
 /// Time between two attempts to lift a fence.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(super) async fn run(call: &Call, source: &mut Source, request: FenceRequest)
         return Ok(reply.clone());
     }
     let mut watch = Watch::start();
-    let _held = crate::fence::hold(source.view.node()).await;
+    let _held = pgleap_host::fence::hold(source.view.node()).await;
     let hold = Duration::from_millis(request.hold_ms);
     let deadline = Instant::now() + hold;
     let until = SystemTime::now().checked_add(hold).and_then(|at| at.duration_since(UNIX_EPOCH).ok());
@@ -190,7 +190,7 @@ pub(super) fn open_when_started(node: Node, operation: String) {
             if !matches!(ctl::state(&node).await, Ok(ServerState::Running { .. })) {
                 continue;
             }
-            let _held = crate::fence::hold(&node).await;
+            let _held = pgleap_host::fence::hold(&node).await;
             match fence::open_databases(&node, &operation).await {
                 Ok(()) => return,
                 Err(error) => {
@@ -207,7 +207,7 @@ async fn lift_unsealed(records: &Records, token: &FencingToken) -> Result<bool> 
     match records.read(&token.operation)? {
         Some(record) if record.is_of(token) && !record.sealed => {
             let node = record.node.clone();
-            let _held = crate::fence::hold(&node).await;
+            let _held = pgleap_host::fence::hold(&node).await;
             for note in fence::lift(&node, &token.operation).await? {
                 tracing::warn!(node = node.name, "{note}");
             }

@@ -4,14 +4,14 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_host::pg::marker::{read_file, write_file};
+use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_proto::node::Node;
+use pgleap_system::durable;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::{Deserialize, Serialize};
 
 use super::memory::Memory;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::host::durable;
-use crate::pg::marker::{read_file, write_file};
-use crate::state::fencing_tokens::FencingToken;
 
 /// One fence that was set in a switchover.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -55,7 +55,6 @@ mod slots;
 mod standbys;
 mod tables;
 mod unlogged;
-mod view;
 mod warm_up;
 mod workers;
 
@@ -82,17 +81,17 @@ pub use only_copies::only_copies;
 pub(crate) use reconcile::read as offered_rows;
 pub use slots::{Idle, advance_idle};
 
+use crate::replication::view::View;
 use handover::Primary;
 use lockout_record::Records;
 use prepare::{Source, Target};
 use sessions::Sessions;
-pub(crate) use view::View;
 
-use crate::config::AgentConfig;
-use crate::error::{Code, Result, StepError};
-use crate::fence::pause_window;
-use crate::state::fencing_tokens::FencingToken;
-use crate::validate::request::cancel_for_switchover;
+use crate::replication::validate::request::cancel_for_switchover;
+use pgleap_host::fence::pause_window;
+use pgleap_host::state::fencing_tokens::FencingToken;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Result, StepError};
 
 /// The hint for an error that another attempt may not meet.
 const RETRY_HINT: &str = "Retry the switchover.";
@@ -115,9 +114,9 @@ pub struct MayWrite {
 /// Whether the agent itself may write to a primary, for example a heartbeat. Returns `None` if the primary is
 /// fenced, since nothing may be written after the mark of a switchover. After an error it may not write
 /// either.
-pub async fn may_write(node: &Node, session: &crate::pg::sql::Session) -> Result<Option<MayWrite>> {
-    let held = crate::fence::hold(node).await;
-    let state = crate::fence::state_by(session).await?;
+pub async fn may_write(node: &Node, session: &pgleap_postgres::sql::Session) -> Result<Option<MayWrite>> {
+    let held = pgleap_host::fence::hold(node).await;
+    let state = pgleap_host::fence::state_by(session).await?;
     Ok((!state.keeps_writes_out()).then_some(MayWrite { _held: held }))
 }
 

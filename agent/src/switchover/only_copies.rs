@@ -1,21 +1,21 @@
 //! Lists what only the subscriber has. Everything comes from its catalogs and slots, so no agent has to remember it.
 
 use pgleap_common::units::count;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::{large_objects, unlogged};
 use pgleap_proto::agent::{OnlyCopiesQuery, OnlyCopy};
 use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
 use pgleap_proto::states::LossKind;
 use pgleap_proto::traffic::SideDatabase;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 
 use super::handover::overwrite;
-use super::view::View;
 use super::{advance_idle, unmonitored_writes};
-use crate::config::AgentConfig;
-use crate::continuity::own_slots::may_hide_writes;
-use crate::error::{Code, Result, StepError, WithContext, required};
-use crate::pg::ddl::{self, Installed};
-use crate::pg::sql::{self, Session, ident};
-use crate::pg::{large_objects, unlogged};
-use crate::saving::Saver;
+use crate::replication::continuity::own_slots::may_hide_writes;
+use crate::replication::saving::Saver;
+use crate::replication::view::View;
 
 /// Each database, whether it is an open template, whether it has subscription `$1`, and whether it is kept until it is saved.
 const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \

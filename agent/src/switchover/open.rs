@@ -4,19 +4,19 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures::future::try_join;
+use pgleap_host::fence;
+use pgleap_host::upgrade::one_server;
+use pgleap_postgres::sql;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::wait::Wait;
 use tokio::time::{sleep, timeout};
 
 use super::prepare::Target;
 use super::sessions::{Sessions, Watch};
-use super::view::View;
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{Call, handover, own_subscriptions};
-use crate::error::{Result, WithContext};
-use crate::fence;
-use crate::pg::sql;
-use crate::upgrade::one_server;
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What
 /// is left then follows within seconds. This applies only to operations that have the table `shared`.
@@ -31,7 +31,7 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
     let mut armed = armed.filter(|armed| armed.view.node() == view.node() && !armed.sessions.are_closed());
-    let held = crate::fence::hold(view.node()).await;
+    let held = pgleap_host::fence::hold(view.node()).await;
     if let Some(source) = view.other().node.as_ref().filter(|source| source.swaps_port) {
         armed = None;
         Box::pin(one_server::swap(&call.config, source, view.node(), view.side)).await?;

@@ -8,19 +8,18 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::unsplit;
-
+use pgleap_postgres::ddl;
+use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use tokio::time::Instant;
 
 use super::sessions::{Database, Sessions};
-use super::view::View;
 use super::workers::{self, STOP_TIMEOUT, Workers};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ddl;
-use crate::pg::sql::{Session, ident, literal};
-use crate::pg::subscriptions::{self, Launcher, Subscription};
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// Returns the subscription of a database. Fails if it is missing or belongs to another publication.
 pub(super) async fn find(view: &View, database: &Database) -> Result<Subscription> {

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
+use pgleap_host::fence::{self, Fence, schedulers};
+use pgleap_host::state::fencing_tokens::FencingToken;
+use pgleap_postgres::sql::ident;
+use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{Counters, SlotPositionsRequest, TablesRequest};
@@ -13,34 +17,31 @@ use pgleap_proto::traffic::{
     ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, HandoverOptions,
     SequenceState,
 };
+use pgleap_system::error::retry::despite_ddl;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::peer_client;
+use pgleap_system::wait::Wait;
 use tokio::sync::OwnedRwLockReadGuard;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
-use super::handover::{self, Link};
+use super::handover;
 use super::left_ddl::LeftDdl;
 use super::sequences::Writer;
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
 use super::tables::Schema;
 use super::unlogged::Unlogged;
-use super::view::{View, missing_field};
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{
     Call, counters, own_subscriptions, quorum, refresh_sequences, retriable, running_transactions, slots,
     standbys,
 };
-use crate::continuity::skips;
-use crate::definitions;
-use crate::error::retry::despite_ddl;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{self, Fence, schedulers};
-use crate::globals::{self, Mode, Pass, Subscriber, legacy};
-use crate::peer_client;
-use crate::pg::sql::ident;
-use crate::pg::{ddl, relations, subscription_owner, subscriptions};
-use crate::state::fencing_tokens::FencingToken;
-use crate::wait::Wait;
+use crate::replication::continuity::skips;
+use crate::replication::definitions;
+use crate::replication::globals::{self, Mode, Pass, Subscriber, legacy};
+use crate::replication::link::Link;
+use crate::replication::view::{View, missing_field};
 
 /// How long remaining client sessions may take to exit on a target that is already fenced.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -114,7 +115,7 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         }
         None => (None, Vec::new()),
     };
-    let _held = crate::fence::hold(node).await;
+    let _held = pgleap_host::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     if let Some(operation) = state.operation() {
         return Err(StepError::new(
@@ -251,7 +252,7 @@ async fn check_rows(view: &View, sessions: &Sessions, tag: &str) -> Result<()> {
 /// Refuses if a scheduler inside the server can launch jobs, or if one of its jobs runs. Such a job could
 /// write after the fence, and so could the scheduler when it records the end of a job that the fence has
 /// terminated.
-async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result<()> {
+async fn check_no_jobs(view: &View, session: &pgleap_postgres::sql::Session) -> Result<()> {
     let node = view.node();
     if let Some(scheduler) = schedulers::running(session).await? {
         return Err(StepError::new(
@@ -279,7 +280,7 @@ async fn check_no_jobs(view: &View, session: &crate::pg::sql::Session) -> Result
 /// Notes for the operator about clients that the fence does not block.
 async fn unfenced_clients(
     view: &View,
-    session: &crate::pg::sql::Session,
+    session: &pgleap_postgres::sql::Session,
     fence: &Fence,
 ) -> Result<Vec<String>> {
     let mut notes = Vec::new();
@@ -311,7 +312,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let no_migration = fence::exclude_migrations(node).await;
     let other = view.other().clone();
     if let Some(source) = other.node.as_ref().filter(|source| source.swaps_port) {
-        Box::pin(crate::upgrade::one_server::prepare(&call.config, source, node)).await?;
+        Box::pin(pgleap_host::upgrade::one_server::prepare(&call.config, source, node)).await?;
     }
     let host = other.node.as_ref().map(|node| node.host.clone()).unwrap_or_default();
     let (sessions, peer) =
@@ -328,7 +329,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     if needs_quorum {
         quorum::probe(&view, session).await?;
     }
-    let held = crate::fence::hold(node).await;
+    let held = pgleap_host::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     // The fence need not be loaded yet: it is loaded below.
     if !matches!(state.content, fence::Content::Fenced { intact: true, .. }) {
@@ -406,7 +407,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     notes.extend(target.counters.is_none().then(|| {
         format!("transaction IDs may go backwards, because the agent on host {host} is of an earlier release")
     }));
-    crate::throughput::settings::restore(target.sessions.any()?).await?;
+    crate::replication::throughput::settings::restore(target.sessions.any()?).await?;
     let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
     target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use pgleap_common::synchronous::{confirms, required};
 use pgleap_common::units::count;
+use pgleap_postgres::sql::Session;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::sessions::{flushed, make_durable};
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::Session;
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// How long the standbys may take before the pause.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_postgres::sql::{ident, literal};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::sessions::Database;
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::{ident, literal};
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// The copy never comes if no worker is free, or if the subscription's login may not read the sequences.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
+use pgleap_host::fence::Content;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{FollowReply, FollowRequest};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::sessions::{Sessions, Watch};
-use super::view::View;
 use super::{Call, handover, own_subscriptions, slots};
-use crate::continuity::skips;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::Content;
-use crate::wait::Wait;
+use crate::replication::continuity::skips;
+use crate::replication::view::View;
 
 /// How long one call waits for the apply workers. Workers that are not ready by then keep starting, and the
 /// caller repeats the call. Up to PostgreSQL 15 the launcher starts workers at most once in
@@ -23,11 +23,11 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     let mut watch = Watch::start();
     let view = View::of(&call.config, request.cluster, request.side)?;
     if view.node().swaps_port {
-        Box::pin(crate::upgrade::one_server::start(&call.config, view.node())).await?;
+        Box::pin(pgleap_host::upgrade::one_server::start(&call.config, view.node())).await?;
     }
     let sessions = Sessions::open(&view).await?;
     watch.lap("connected");
-    let held = crate::fence::hold(view.node()).await;
+    let held = pgleap_host::fence::hold(view.node()).await;
     let state = view.close_databases(sessions.any()?).await?;
     if !state.is_fenced() {
         let code = match state.content {

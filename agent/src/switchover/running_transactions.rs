@@ -5,11 +5,10 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::slot::{Purpose, SlotName};
+use pgleap_postgres::sql::Session;
 use pgleap_proto::node::Node;
-
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Result, WithContext};
-use crate::pg::sql::Session;
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Result, WithContext};
 
 /// Longest wait for open transactions. The server writes the record even if they do not end.
 const STATEMENT_TIMEOUT_MS: u32 = 50;

@@ -7,15 +7,15 @@ use std::sync::{Mutex, PoisonError};
 use futures::future::{try_join, try_join_all};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
+use pgleap_postgres::ddl;
+use pgleap_postgres::sql::{NO_VIEWS, ident};
 use pgleap_proto::traffic::{SchemaChange, SequencePositions, SequenceState};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::{Error, Statement};
 
 use super::sessions::Database;
-use super::view::View;
 use super::{RETRY_HINT, retriable};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ddl;
-use crate::pg::sql::{NO_VIEWS, ident};
+use crate::replication::view::View;
 
 /// Number of sequences that one statement reads or sets. A larger statement would take many locks at once and
 /// long to plan.

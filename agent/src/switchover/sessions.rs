@@ -6,16 +6,16 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use pgleap_common::pg_version::Feature;
 use pgleap_common::units::count;
+use pgleap_host::fence::configuration_errors;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{SideDatabase, Timing};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::time::Instant;
 
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::configuration_errors;
-use crate::globals;
-use crate::pg::sql::{self, Session};
+use crate::replication::globals;
+use crate::replication::view::View;
 
 /// One database and the session with it.
 pub(super) struct Database {

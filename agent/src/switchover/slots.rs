@@ -5,18 +5,18 @@
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use pgleap_host::fence;
+use pgleap_postgres::slots::{self, Slot};
+use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{Cluster, Side, SlotAt, StrayRows};
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::OwnedMutexGuard;
 
 use super::sessions::{Database, Sessions, make_durable};
-use super::view::View;
 use super::{local_writes, own_subscriptions, reconcile, standbys};
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence;
-use crate::pg::slots::{self, Slot};
-use crate::pg::sql::{self, Session, ident};
+use crate::replication::view::View;
 
 /// Returns the slot of a database. Fails if the slot is missing, is of the wrong kind, or has lost WAL that
 /// it needs.
@@ -99,7 +99,7 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
     let sessions = Sessions::open(&view).await?;
     sessions.limit(LOCKED_STATEMENT_TIMEOUT).await?;
     let position = {
-        let _held = crate::fence::hold(node).await;
+        let _held = pgleap_host::fence::hold(node).await;
         check_subscribes(&view, &sessions).await?;
         view.close_databases(sessions.any()?).await?;
         check_fenced(&view, sessions.any()?).await?;
@@ -112,7 +112,7 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
     let mut idle = Idle::default();
     for databases in sessions.0.chunks(concurrency) {
         let reached = loop {
-            let _held = crate::fence::hold(node).await;
+            let _held = pgleap_host::fence::hold(node).await;
             check_idle(&view, &sessions).await?;
             let each = try_join_all(databases.iter().map(|database| advance_step(&view, database, position)))
                 .await?;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::Lsn;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::sessions::Sessions;
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// How long to wait. A streaming standby catches up within milliseconds.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,15 +5,15 @@ use std::collections::HashMap;
 
 use futures::future::{join, try_join_all};
 use pgleap_common::statements::ddl::LOADING_LSN;
+use pgleap_postgres::relations::is_of_pg_repack;
 use pgleap_proto::traffic::{ChangedTable, SchemaChange};
+use pgleap_system::error::retry::despite_ddl;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::retriable;
 use super::sequences::{Position, Reader};
 use super::sessions::Database;
-use super::view::View;
-use crate::error::retry::despite_ddl;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::relations::is_of_pg_repack;
+use crate::replication::view::View;
 
 /// Leaves out what routine maintenance changes (TRUNCATE, VACUUM, ANALYZE, indexes).
 const TABLES: &str = "

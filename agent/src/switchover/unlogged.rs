@@ -1,11 +1,11 @@
 //! Finds rows in unlogged tables of the fenced source. The coordinator asks for no consent if these tables
 //! are empty, but clients can write to them until the fence.
 
+use pgleap_postgres::hazards::UNLOGGED;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Statement;
 
 use super::sessions::Database;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::hazards::UNLOGGED;
 
 /// The prepared query of one database.
 pub(super) struct Unlogged {

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use pgleap_host::fence;
+use pgleap_system::error::{Result, WithContext};
 
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
 use super::{local_writes, own_subscriptions, quorum, running_transactions, slots, standbys, workers};
-use crate::error::{Result, WithContext};
-use crate::fence;
-use crate::globals::legacy;
+use crate::replication::globals::legacy;
 
 /// Longest time for a statement on the target.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);

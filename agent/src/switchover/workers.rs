@@ -8,13 +8,13 @@
 use std::time::Duration;
 
 use pgleap_common::unsplit;
+use pgleap_postgres::sql::{self, Session, TERMINATE};
 use pgleap_proto::Lsn;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::processes;
+use pgleap_system::wait::Wait;
 
-use super::view::View;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::host::processes;
-use crate::pg::sql::{self, Session, TERMINATE};
-use crate::wait::Wait;
+use crate::replication::view::View;
 
 /// How long the workers may take to exit when no client waits for that.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);

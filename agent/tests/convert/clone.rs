@@ -5,12 +5,12 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::error::{Code, StepError};
-use pgleap_agent::host::jobs::JobStatus;
 use pgleap_agent::step::{Probe, of};
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CloneNode, ClonedOutput, output};
+use pgleap_system::error::{Code, StepError};
+use pgleap_system::jobs::JobStatus;
 
 use crate::exact::{clone, halt, physical_slot, standby};
 use crate::on_servers;

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use pgleap_agent::error::Code;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -11,6 +10,7 @@ use pgleap_proto::step::{
     CatchUp, CleanPromoted, CloneNode, CreatePhysicalSlot, CreateSlots, DatabaseSlot, EnableSubscriptions,
     HaltStandby, Publish, RecoverTo, StartStandby, Subscribe, output,
 };
+use pgleap_system::error::Code;
 
 use crate::on_servers;
 use crate::servers::{Servers, conninfo};

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use pgleap_agent::error::Code;
-use pgleap_agent::pg::sql;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::Publish;
 use pgleap_proto::step::action::Kind;
+use pgleap_system::error::Code;
 
 use crate::on_servers;
 use crate::servers::Servers;

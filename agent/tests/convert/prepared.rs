@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgleap_agent::pg::sql;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CatchUp, CleanPromoted, EnableSubscriptions, Subscribe, output};

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pgleap_agent::error::Code;
 use pgleap_agent::step::of;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -10,6 +9,7 @@ use pgleap_proto::step::{
     Action, CleanPromoted, CleanedOutput, CreateSlots, DatabaseSlot, EnableSubscriptions, FenceNode, Publish,
     Subscribe, output,
 };
+use pgleap_system::error::Code;
 
 use crate::exact::{clone, halt, physical_slot, recover, standby};
 use crate::on_servers;
@@ -50,7 +50,7 @@ fn slot_creation_names_blocking_transactions_and_leaves_no_slot() {
         servers.sql(&old, "postgres", "CREATE TABLE public.t (id int)").await;
         let prepare = "BEGIN; INSERT INTO public.t VALUES (1); PREPARE TRANSACTION 'it''s'";
         servers.sql(&old, "postgres", prepare).await;
-        let open = pgleap_agent::pg::sql::connect(&old, "postgres").await.unwrap();
+        let open = pgleap_postgres::sql::connect(&old, "postgres").await.unwrap();
         open.batch_execute("BEGIN; INSERT INTO public.t VALUES (2)").await.unwrap();
         let error = servers.step("slots", slots(&old, 1500)).await.unwrap_err();
         assert!(error.is(Code::SlotCreationTimeout), "{error}");
@@ -60,7 +60,7 @@ fn slot_creation_names_blocking_transactions_and_leaves_no_slot() {
         assert_eq!(servers.ask(&old, "postgres", count).await, "0");
 
         // An agent that died leaves a backend that waits; the next run terminates it and creates the slot.
-        let orphan = pgleap_agent::pg::sql::connect(&old, "postgres").await.unwrap();
+        let orphan = pgleap_postgres::sql::connect(&old, "postgres").await.unwrap();
         let waiting = tokio::spawn(async move {
             let sql = "SELECT pg_create_logical_replication_slot('pgleap_abc123_5', 'pgoutput')::text";
             orphan.query_one(sql, &[]).await.is_err()

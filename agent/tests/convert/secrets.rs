@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{Mode, umask};
-use pgleap_agent::error::StepError;
-use pgleap_agent::host::jobs::JobStatus;
-use pgleap_agent::pg::server_log::ServerLog;
 use pgleap_agent::step::of;
+use pgleap_host::pg::server_log::ServerLog;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CloneNode, StartStandby};
+use pgleap_system::error::StepError;
+use pgleap_system::jobs::JobStatus;
 
 use crate::exact::{clone, physical_slot};
 use crate::on_servers;
@@ -97,7 +97,7 @@ fn replication_password_never_leaves_its_passfile() {
 
         // A statement that sets a password and fails is logged by the server, and may become evidence.
         let log = ServerLog::from_now(&node);
-        let session = pgleap_agent::pg::sql::connect(&node, "postgres").await.unwrap();
+        let session = pgleap_postgres::sql::connect(&node, "postgres").await.unwrap();
         session.batch_execute(&format!("ALTER ROLE nobody PASSWORD '{CANARY}'")).await.unwrap_err();
         session
             .batch_execute(&format!("SELECT dblink('host=x password={CANARY} user=y')"))

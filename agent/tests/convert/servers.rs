@@ -5,19 +5,19 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use pgleap_agent::config::AgentConfig;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::Result;
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::pg::sql;
-use pgleap_agent::report::Reporter;
 use pgleap_agent::server;
-use pgleap_agent::state::readers;
 use pgleap_agent::step::{Probe, of};
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::readers;
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{FencingToken, NodeOffer};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Action, Output, action};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::context::Context;
+use pgleap_system::error::Result;
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
 
 use crate::postgres::binaries;
 use crate::support::free_port;

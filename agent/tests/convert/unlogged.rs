@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgleap_agent::continuity;
+use pgleap_agent::replication::continuity;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{

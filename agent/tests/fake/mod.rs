@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use pgleap_agent::config::AgentConfig;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::{Code, Result, StepError};
-use pgleap_agent::host::jobs::JobStatus;
-use pgleap_agent::host::program::Program;
 use pgleap_agent::run::StepTable;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_common::tls::{Role, TlsIdentity};
 use pgleap_proto::agent::{FencingToken, StepRequest, Verb};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Action, Output, Rehearse, action};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::jobs::JobStatus;
+use pgleap_system::program::Program;
 use tokio::sync::watch;
 
 /// What the step does.

@@ -79,8 +79,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     let mut config = fake::config(agent.path(), "db1");
     config.roots = vec![old.node.socket_dir.clone().into()];
     let before = old.sql("postgres", "SELECT confirmed_flush_lsn FROM pg_replication_slots");
-    let fence =
-        pgleap_agent::fence::prepare(&config, &node, OPERATION, &["replicator".into()]).await.unwrap();
+    let fence = pgleap_host::fence::prepare(&config, &node, OPERATION, &["replicator".into()]).await.unwrap();
     fence.ensure(Duration::from_secs(30)).await.unwrap();
     // psql connects as the superuser, by the local socket: that is still accepted.
     eventually(
@@ -105,7 +104,7 @@ async fn leader_writes_heartbeat_until_it_is_fenced() {
     })
     .await;
 
-    pgleap_agent::fence::lift(&node, OPERATION).await.unwrap();
+    pgleap_host::fence::lift(&node, OPERATION).await.unwrap();
     eventually("it takes writes again", is(young)).await;
     agent.undo(keep).await;
     eventually(

@@ -23,12 +23,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fake::caller::Greeted;
-use fake::certificates::Authority;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::StepError;
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::report::Reporter;
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::{self, Role};
@@ -36,11 +30,18 @@ use pgleap_proto::side::Side;
 use pgleap_proto::step::{Action, action};
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{Balancer, FencingToken, RouteReadsReply, RouteReadsRequest};
-use support::holds_within;
+use pgleap_system::context::Context;
+use pgleap_system::error::StepError;
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::Status;
+
+use fake::caller::Greeted;
+use fake::certificates::Authority;
+use support::holds_within;
 
 const OPERATION: &str = "app-abc123";
 

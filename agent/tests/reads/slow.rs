@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use pgleap_agent::monitor::heartbeat::HeartbeatWriter;
-use pgleap_agent::pg::sql;
 use pgleap_common::tls::Role;
+use pgleap_postgres::sql;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{KeepTraffic, action::Kind};
 use pgleap_proto::traffic::{self as wire, ObserveRequest, SideDatabase};

@@ -7,11 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::{Stream, StreamExt as _};
-use pgleap_agent::config::AgentConfig;
-use pgleap_agent::context::Context;
-use pgleap_agent::host::jobs::Jobs;
 use pgleap_agent::relink;
-use pgleap_agent::report::Reporter;
 use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
@@ -22,6 +18,10 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::{OfferFiles, Relink, VerifyRelink};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::context::Context;
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
 use tokio::sync::RwLock;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -13,8 +13,6 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pgleap_agent::error::Code;
-use pgleap_agent::peer_client;
 use pgleap_agent::relink::offer::Offer;
 use pgleap_agent::step::upgrade::offer_files::OfferFilesStep;
 use pgleap_agent::step::upgrade::relink::RelinkStep;
@@ -22,6 +20,8 @@ use pgleap_agent::step::upgrade::verify_relink::VerifyRelinkStep;
 use pgleap_agent::step::{Probe, Step};
 use pgleap_proto::agent::{RsyncFrame, RsyncOpen, rsync_frame};
 use pgleap_proto::step::{Output, VerifiedOutput, output};
+use pgleap_system::error::Code;
+use pgleap_system::peer_client;
 
 use fixture::{Fixture, OPERATION, PAGE, RELATIONS, relation_bytes, write};
 use support::holds_within;

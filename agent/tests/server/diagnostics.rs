@@ -1,9 +1,9 @@
 //! Errors of a real PostgreSQL server, as the agent's callers receive them.
 
-use pgleap_agent::error::WithContext;
-use pgleap_agent::pg::sql;
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{Failed, InspectRequest, NodeQuery, StatementsRequest};
 use pgleap_proto::node::Node;
+use pgleap_system::error::WithContext;
 
 use super::postgres::{Cluster, binaries};
 use super::*;

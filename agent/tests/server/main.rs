@@ -19,18 +19,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use agent::{Agent, directory};
-use fake::caller::{self, GROUP};
-use fake::certificates::Authority;
-use fake::{Behaviour, Fake, World, request};
 use futures::StreamExt;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pgleap_agent::peer_client;
 use pgleap_agent::server::{Server, StartError, prepare};
-use pgleap_agent::state::group::{self, ForgetError};
-use pgleap_agent::state::journal::JournalError;
 use pgleap_common::tls::{self, Role, TlsIdentity};
+use pgleap_host::state::group::{self, ForgetError};
+use pgleap_host::state::journal::JournalError;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{
     AgentIdentity, HelloReply, HelloRequest, LagRequest, ManifestRequest, StepEvent, StepRequest, Verb,
@@ -38,12 +33,18 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use pgleap_proto::{Code as ErrorCode, Diagnostic};
-use support::until;
+use pgleap_system::peer_client;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status, Streaming};
+
+use agent::{Agent, directory};
+use fake::caller::{self, GROUP};
+use fake::certificates::Authority;
+use fake::{Behaviour, Fake, World, request};
+use support::until;
 
 fn has_code(status: &Status, code: ErrorCode) -> bool {
     Diagnostic::from_status(status).is_some_and(|diagnostic| diagnostic.is(code))

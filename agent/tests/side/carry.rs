@@ -1,8 +1,8 @@
 //! Rows that were inserted on the subscriber are copied to the publisher.
 
-use pgleap_agent::error::{Code, Result};
-use pgleap_agent::pg::{as_owner, sql};
+use pgleap_postgres::{as_owner, sql};
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest, Side, SlotAt};
+use pgleap_system::error::{Code, Result};
 
 use crate::pair::{Pair, other, server};
 use crate::scenario;

@@ -1,10 +1,10 @@
 //! An agent that exits at a bad moment, and a coordinator that comes too late.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::fence;
-use pgleap_agent::pg::sql;
+use pgleap_host::fence;
+use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
 
 use crate::client::is_kept_out;
 use crate::pair::{OPERATION, Pair, TAG, other};

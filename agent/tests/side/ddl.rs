@@ -340,7 +340,7 @@ fn ddl_that_fails_in_the_last_moment_stops_the_switchover_unless_accepted() {
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
         assert!(
-            error.is(pgleap_agent::error::Code::DdlNotReplicated) && error.message.contains("CREATE INDEX"),
+            error.is(pgleap_system::error::Code::DdlNotReplicated) && error.message.contains("CREATE INDEX"),
             "{error}"
         );
         pair.settle_with(&token, &fenced, false).await.unwrap();

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use pgleap_agent::pg::{hazards, sql};
 use pgleap_common::statements::ddl;
+use pgleap_postgres::{hazards, sql};
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{arrived, check_same, identities, run_locally, wait_for_pending_ddl};

@@ -166,8 +166,8 @@ fn schema_of_a_user_is_not_mistaken_for_pgleaps() {
             "app",
             &format!("CREATE TABLE keyless (n int); SELECT {TAG}.renew_identity('keyless'::regclass)"),
         );
-        let session = pgleap_agent::pg::sql::connect(&pair.new.node, "app").await.unwrap();
-        pgleap_agent::pg::identities::let_go(&session, TAG, "app", &Default::default()).await.unwrap();
+        let session = pgleap_postgres::sql::connect(&pair.new.node, "app").await.unwrap();
+        pgleap_postgres::identities::let_go(&session, TAG, "app", &Default::default()).await.unwrap();
         assert_eq!(pair.new.sql("app", "SELECT rolname FROM pg_roles WHERE rolname ~ '^escaped'"), "");
     });
 }

@@ -1,13 +1,14 @@
 //! What `pgleap diff` finds on two real primaries: changes of the application, maintenance, and maintenance
 //! that prevents a rollback.
 
-use pgleap_agent::definitions::{self, copies::Copies};
-use pgleap_agent::peer_client;
-use pgleap_agent::state::readers;
+use pgleap_agent::replication::definitions;
+use pgleap_agent::replication::definitions::copies::Copies;
 use pgleap_core::definitions::{Earlier, Objects, States};
 use pgleap_core::plan::Side as Writer;
+use pgleap_host::state::readers;
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::agent::{DefinitionsRequest, NodeOffer, ObjectName};
+use pgleap_system::peer_client;
 
 use crate::pair::{OPERATION, Pair};
 use crate::postgres::Cluster;

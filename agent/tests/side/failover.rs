@@ -1,9 +1,10 @@
 //! What the subscriber's nodes need for a failover within their cluster.
 
-use pgleap_agent::fence::{self, early_guard, rewind};
-use pgleap_agent::pg::{sql, standby};
 use pgleap_agent::step::{self, Probe};
-use pgleap_agent::upgrade::node_settings;
+use pgleap_host::fence::{self, early_guard, rewind};
+use pgleap_host::pg::standby;
+use pgleap_host::upgrade::node_settings;
+use pgleap_postgres::sql;
 use pgleap_proto::node::{Conninfo, Node, Patroni};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, Moved, StartReplica};

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use pgleap_agent::error::Code;
-use pgleap_agent::fence::{self, Content};
-use pgleap_agent::pg::sql;
+use pgleap_host::fence::{self, Content};
+use pgleap_postgres::sql;
+use pgleap_system::error::Code;
 
 use crate::client::{connect, is_kept_out};
 use crate::pair::{OPERATION, Scratch, hba, server};

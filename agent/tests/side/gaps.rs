@@ -1,6 +1,5 @@
 //! The repair of a gap in replication, with DDL that only one of the clusters has.
 
-use pgleap_agent::error::{Code, Result};
 use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::step::of;
 use pgleap_common::statements::ddl::LOST;
@@ -8,6 +7,7 @@ use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::{Code, Result};
 
 use crate::ddl::{arrived, check_same, commit, run_locally, transaction};
 use crate::ddl_privileges::SPY;

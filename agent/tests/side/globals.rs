@@ -1,15 +1,15 @@
 //! Roles, settings and database privileges are replicated from agent to agent, in both directions.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::globals::{self, Problem, Subscriber};
 use pgleap_agent::monitor::Monitor;
-use pgleap_agent::peer_client;
-use pgleap_agent::pg::sql;
-use pgleap_agent::state::readers;
+use pgleap_agent::replication::globals::{self, Problem, Subscriber};
+use pgleap_host::state::readers;
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{GlobalsRequest, NodeOffer, UserMappingsRequest};
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
+use pgleap_system::peer_client;
 
 use crate::ddl::{commit, transaction};
 use crate::pair::{DATABASES, NASTY, OPERATION, Pair, TAG, other};
@@ -349,7 +349,7 @@ fn a_role_never_has_more_on_the_subscriber() {
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, true).await.unwrap_err();
         assert!(
-            error.is(pgleap_agent::error::Code::DdlNotReplicated)
+            error.is(pgleap_system::error::Code::DdlNotReplicated)
                 && error.message.contains("INHERIT false, SET false"),
             "{error}"
         );

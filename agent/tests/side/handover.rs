@@ -1,10 +1,10 @@
 //! Other tools' slots, and subscriptions to other servers, move with the writes.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::pg::sql;
 use pgleap_agent::switchover::advance_idle;
 use pgleap_agent::switchover::handover::{Background, recover};
+use pgleap_postgres::sql;
 use pgleap_proto::traffic::{HandoverOptions, Side};
+use pgleap_system::error::Code;
 
 use crate::ddl::{arrived, run_locally};
 use crate::pair::{Pair, TAG, other, server_with};

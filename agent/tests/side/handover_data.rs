@@ -1,8 +1,8 @@
 //! Large objects and unlogged tables reach the target.
 
-use pgleap_agent::error::Code;
 use pgleap_agent::switchover::handover::Background;
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
 
 use crate::ddl::{arrived, run_locally};
 use crate::ddl_privileges::SPY;

@@ -2,11 +2,11 @@
 //! writes when it starts, and so fails where databases are read-only by default; that is luck and not a
 //! fence.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::fence;
-use pgleap_agent::pg::sql;
 use pgleap_agent::switchover::handover::recover;
+use pgleap_host::fence;
+use pgleap_postgres::sql;
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
 
 use crate::fence::FENCE_TIMEOUT;
 use crate::handover::accept;
@@ -175,7 +175,7 @@ fn pg_partman_worker_runs_only_on_the_write_owner() {
             }
         }
 
-        let holder = pgleap_agent::pg::sql::connect(&pair.old.node, "app").await.unwrap();
+        let holder = pgleap_postgres::sql::connect(&pair.old.node, "app").await.unwrap();
         holder.batch_execute("BEGIN; LOCK public.part_config").await.unwrap();
         pair.old.until("app", "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name ~ 'partman' AND wait_event_type = 'Lock'");
         crate::handover::accept(&mut pair, &[], 200);

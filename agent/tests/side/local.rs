@@ -1,8 +1,8 @@
 //! No role can use pgleap's parameters to make the clusters differ unnoticed.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::pg::hazards::{APPLIED_FUNCTIONS, CODE_AUTHORS};
+use pgleap_postgres::hazards::{APPLIED_FUNCTIONS, CODE_AUTHORS};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
 
 use crate::client::connect;
 use crate::ddl::{arrived, check_same, identities, run_locally};

@@ -5,19 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use pgleap_agent::config::AgentConfig;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::Result;
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::report::Reporter;
 use pgleap_agent::server;
-use pgleap_agent::state::fencing_tokens::FencingToken;
-use pgleap_agent::state::readers;
 use pgleap_agent::step::{Probe, of};
 use pgleap_agent::switchover::{Memory, SwitchoverService};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::{self, create_publication, ddl};
 use pgleap_common::tls::{Role, TlsIdentity};
+use pgleap_host::state::fencing_tokens::FencingToken;
+use pgleap_host::state::readers;
 use pgleap_proto::agent::{self, NodeOffer};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -28,6 +23,11 @@ use pgleap_proto::traffic::{
     Handover, HandoverOptions, LeadRequest, Leader, SealRequest, SequenceState, SettleReply, SettleRequest,
     Side, SideDatabase, SlotAt, WarmUpRequest,
 };
+use pgleap_system::config::AgentConfig;
+use pgleap_system::context::Context;
+use pgleap_system::error::Result;
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
 
 use crate::certificates::Authority;
 use crate::postgres::{Cluster, binaries};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 
 use pgleap_agent::monitor::tasks::resync::replication;
-use pgleap_agent::pg::sql;
-use pgleap_agent::throughput::{Replication, prefetch, prewarm, settings};
+use pgleap_agent::replication::throughput::{Replication, prefetch, prewarm, settings};
 use pgleap_common::statements::set_subscription;
+use pgleap_postgres::sql;
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::Side;
 use tokio::task::JoinHandle;

@@ -1,7 +1,7 @@
 //! Switchovers to a primary that has synchronous standbys.
 
-use pgleap_agent::error::Code;
 use pgleap_proto::traffic::{ArmTargetRequest, SettleRequest, Side};
+use pgleap_system::error::Code;
 
 use crate::pair::Pair;
 use crate::postgres::Cluster;

@@ -1,13 +1,13 @@
 //! Tables are recreated on the subscriber while replication continues.
 
-use pgleap_agent::error::{Code, Result};
 use pgleap_agent::monitor::tasks::resync::replication;
-use pgleap_agent::report::Reporter;
-use pgleap_agent::resync::Resync;
-use pgleap_agent::validate::request::Compare;
+use pgleap_agent::replication::resync::Resync;
+use pgleap_agent::replication::validate::request::Compare;
 use pgleap_common::statements::{create_subscription_owner, let_subscription_owner_write, own_subscription};
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::{Code, Result};
+use pgleap_system::report::Reporter;
 
 use crate::ddl::{arrived, check_same, commit, identities, run_locally, transaction, wait_for_pending_ddl};
 use crate::pair::{OPERATION, Pair, TAG, other};
@@ -157,7 +157,7 @@ fn rewrite_during_the_copy_changes_the_rows_once() {
         pair.old.until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xid IS NOT NULL");
         let copying = "SELECT EXISTS (SELECT FROM pg_stat_subscription WHERE relid IS NOT NULL)";
         let interrupted = async {
-            let session = pgleap_agent::pg::sql::connect(&pair.new.node, "app").await.unwrap();
+            let session = pgleap_postgres::sql::connect(&pair.new.node, "app").await.unwrap();
             while !session.query_one(copying, &[]).await.unwrap().get::<_, bool>(0) {}
         };
         tokio::select! {

@@ -1,8 +1,8 @@
 //! A resynchronization loads large tables with the code of the logical copy. Here every table counts as large.
 
-use pgleap_agent::copy::MaxRate;
-use pgleap_agent::pg::{slots, sql, subscriptions};
-use pgleap_agent::state::records;
+use pgleap_agent::replication::copy::MaxRate;
+use pgleap_host::state::records;
+use pgleap_postgres::{slots, sql, subscriptions};
 use pgleap_proto::traffic::Side;
 
 use crate::ddl::{arrived, check_same, run_locally};
@@ -261,7 +261,9 @@ fn load_leaves_no_slot_after_the_end_of_the_operation() {
 
         // Another load is due when the operation's slot is dropped.
         hold_load(&pair, Side::New, "s.m").await;
-        slots::drop(&session, &format!("{TAG}_0"), pgleap_agent::deletions::Evidence::Scratch).await.unwrap();
+        slots::drop(&session, &format!("{TAG}_0"), pgleap_system::deletions::Evidence::Scratch)
+            .await
+            .unwrap();
         set_facts(&pair, r#"{"load": "due"}"#);
         pair.old.sql("app", &format!("SELECT {TAG}.end_resyncs()"));
         resync_until(&pair, Side::New, "s.m", "the subscription is not connected").await;

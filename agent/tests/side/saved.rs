@@ -3,15 +3,15 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use pgleap_agent::continuity;
-use pgleap_agent::error::{Code, Result};
 use pgleap_agent::monitor::tasks::resync::replication;
-use pgleap_agent::pg::data_dir::entries;
-use pgleap_agent::pg::{labels, sql};
+use pgleap_agent::replication::continuity;
 use pgleap_agent::switchover::handover::Background;
+use pgleap_host::pg::data_dir::entries;
+use pgleap_postgres::{labels, sql};
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::{Failover, Subscribe};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::{Code, Result};
 
 use crate::ddl::{arrived, check_same, run_locally};
 use crate::gaps::{catch_up, pair_with, record_gap, skip};

@@ -1,7 +1,7 @@
 //! Sequences of every kind are copied exactly, and continue where they were.
 
-use pgleap_agent::error::Code;
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::Code;
 
 use crate::ddl::{commit, transaction};
 use crate::pair::{DATABASES, Pair, other};

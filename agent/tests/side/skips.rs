@@ -1,13 +1,13 @@
 //! Transactions that are skipped while no heartbeat is written.
 
-use pgleap_agent::continuity::{self, skips};
-use pgleap_agent::error::{Code, Result};
+use pgleap_agent::replication::continuity::{self, skips};
 use pgleap_common::statements::{advance_origin, set_subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Subscribe};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::{Code, Result};
 
 use crate::client::connect_as;
 use crate::pair::{OPERATION, Pair, SCHEMA, TAG, other, server_with};

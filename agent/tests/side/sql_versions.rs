@@ -1,9 +1,9 @@
 //! Migrations of the installed SQL. The scenario `released` runs them on what the releases really installed.
 
-use pgleap_agent::error::{Code, Result};
-use pgleap_agent::migration;
+use pgleap_agent::replication::migration;
 use pgleap_common::statements::ddl::{VERSION, copy_schema};
 use pgleap_proto::traffic::Side;
+use pgleap_system::error::{Code, Result};
 
 use crate::client::connect_as;
 use crate::ddl::{check_same, identities};
@@ -56,8 +56,8 @@ fn migration_gives_what_a_new_operation_installs() {
         identities(&pair);
         let sql = |statements: &str| sql(&pair, Side::Old, statements);
         sql(concat!(
-            include_str!("../../src/copy/target_tables.sql"),
-            include_str!("../../src/copy/target.sql")
+            include_str!("../../src/replication/copy/target_tables.sql"),
+            include_str!("../../src/replication/copy/target.sql")
         ));
         sql("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO client; \
              CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'fired'; END $$; \

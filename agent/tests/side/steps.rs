@@ -1,7 +1,7 @@
 //! The steps of the phase "route": the marker, and the fence of a stopped node and of its clones.
 
-use pgleap_agent::error::Code;
-use pgleap_agent::fence;
+use pgleap_host::fence;
+use pgleap_system::error::Code;
 
 use crate::client::is_kept_out;
 use crate::fence::start;

@@ -1,10 +1,10 @@
 //! The tables of a database are split over several subscriptions, and folded into one again.
 
-use pgleap_agent::pg::sql::{self, Session};
-use pgleap_agent::pg::subscriptions;
 use pgleap_common::slot::SlotName;
 use pgleap_common::statements::ddl::maintain;
 use pgleap_common::stream::Stream;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions;
 use pgleap_proto::traffic::{ArmTargetRequest, Side};
 
 use crate::ddl::{arrived, check_same, identities, run_locally};

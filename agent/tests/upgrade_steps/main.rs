@@ -15,11 +15,11 @@ mod world;
 
 use std::path::Path;
 
-use pgleap_agent::error::Code;
-use pgleap_agent::pg::ctl::StopMode;
-use pgleap_agent::pg::marker::{self, Marker};
-use pgleap_agent::pg::{auto_conf, collations, control, sql};
 use pgleap_agent::step;
+use pgleap_host::pg::ctl::StopMode;
+use pgleap_host::pg::marker::{self, Marker};
+use pgleap_host::pg::{auto_conf, control};
+use pgleap_postgres::{collations, sql};
 use pgleap_proto::agent::step_event;
 use pgleap_proto::node::{Node, TablespaceMap};
 use pgleap_proto::step::action::Kind;
@@ -27,6 +27,7 @@ use pgleap_proto::step::{
     Action, Analyze, CloneNode, CollationVersion, DatabaseCollations, Moved, Output, RefreshCollations,
     StartLeader, StartReplica, UpdateExtensions,
 };
+use pgleap_system::error::Code;
 
 use actions::{
     check, init, rehearse, rehearsed_once, start_leader, stop_leader, stop_replica, stopped, upgrade,
@@ -292,7 +293,7 @@ async fn act_and_kill(
     at: &str,
     victims: Victims,
     first: bool,
-) -> pgleap_agent::error::Result<()> {
+) -> pgleap_system::error::Result<()> {
     let cx = world.context("upgrade");
     let step = step::of(Action { kind: Some(upgrade(new)) }).unwrap();
     let (_, mut events) = cx.report.watch();

@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_agent::config::{AgentConfig, ArchiveConfig};
-use pgleap_agent::context::Context;
-use pgleap_agent::error::Result;
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::pg::ctl::{self, StopMode};
-use pgleap_agent::pg::{auto_conf, program, sql};
-use pgleap_agent::report::Reporter;
 use pgleap_agent::step::{self, Probe};
 use pgleap_common::tls::Role;
+use pgleap_host::pg::ctl::{self, StopMode};
+use pgleap_host::pg::{auto_conf, program};
+use pgleap_postgres::sql;
 use pgleap_proto::node::{Conninfo, Node, TablespaceMap};
 use pgleap_proto::step::{Action, Output, action::Kind};
+use pgleap_system::config::{AgentConfig, ArchiveConfig};
+use pgleap_system::context::Context;
+use pgleap_system::error::Result;
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
 
 use crate::certificates::Authority;
 use crate::support::{free_port, holds_within};

@@ -4,15 +4,15 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use pgleap_agent::error::Result;
-use pgleap_agent::report::Reporter;
-use pgleap_agent::validate::applied::Applied;
-use pgleap_agent::validate::run::Comparison;
-use pgleap_agent::validate::side::{Local, Side, Source};
+use pgleap_agent::replication::validate::applied::Applied;
+use pgleap_agent::replication::validate::run::Comparison;
+use pgleap_agent::replication::validate::side::{Local, Side, Source};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{
     HashRowsReply, HashRowsRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
 };
+use pgleap_system::error::Result;
+use pgleap_system::report::Reporter;
 
 use crate::postgres::Cluster;
 use crate::{Replication, binaries, differing};

@@ -15,26 +15,21 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fake::certificates::Authority;
-use pgleap_agent::context::Context;
-use pgleap_agent::error::{Code, Result};
-use pgleap_agent::host::jobs::Jobs;
-use pgleap_agent::pg::lease;
-use pgleap_agent::pg::sql;
-use pgleap_agent::report::Reporter;
+use pgleap_agent::replication::validate::applied::{Applied, NoWait, SlotWait};
+use pgleap_agent::replication::validate::indexes;
+use pgleap_agent::replication::validate::reader::Reader;
+use pgleap_agent::replication::validate::record::Progress;
+use pgleap_agent::replication::validate::run::Comparison;
+use pgleap_agent::replication::validate::scope::Scope;
+use pgleap_agent::replication::validate::side::{Local, Side, Source};
 use pgleap_agent::server::{Server, prepare};
-use pgleap_agent::state::evidence;
-use pgleap_agent::state::readers;
 use pgleap_agent::step::replicate::validate::ValidateStep;
 use pgleap_agent::step::{Probe, Step};
-use pgleap_agent::validate::applied::{Applied, NoWait, SlotWait};
-use pgleap_agent::validate::indexes;
-use pgleap_agent::validate::reader::Reader;
-use pgleap_agent::validate::record::Progress;
-use pgleap_agent::validate::run::Comparison;
-use pgleap_agent::validate::scope::Scope;
-use pgleap_agent::validate::side::{Local, Side, Source};
 use pgleap_common::tls::Role;
+use pgleap_host::state::evidence;
+use pgleap_host::state::readers;
+use pgleap_postgres::lease;
+use pgleap_postgres::sql;
 use pgleap_proto::agent::{
     EvidenceRequest, FencingToken, HashRowsReply, HashRowsRequest, NodeOffer, SlotPositionsReply,
     SlotPositionsRequest, TablesReply, TablesRequest,
@@ -42,6 +37,12 @@ use pgleap_proto::agent::{
 use pgleap_proto::node::Node;
 use pgleap_proto::step::output::Kind;
 use pgleap_proto::step::{CheckIndexes, DatabaseSlot, Validate, ValidatedOutput};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result};
+use pgleap_system::jobs::Jobs;
+use pgleap_system::report::Reporter;
+
+use fake::certificates::Authority;
 use postgres::{Cluster, binaries};
 
 const DATABASE: &str = "we\"ird ☃";

@@ -7,11 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::unistd::{User, geteuid};
-use pgleap_agent::error::{Result, StepError, WithContext};
-use pgleap_agent::inspect::Connect;
-use pgleap_agent::pg::sql::Session;
-use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::conninfo_value;
+use pgleap_postgres::sql::Session;
+use pgleap_postgres::{Server, ServerId};
+use pgleap_system::error::{Result, StepError, WithContext};
 use tokio_postgres::Config;
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -57,7 +56,7 @@ impl Login {
                 connected = login.connect(&database).await;
             }
             errors.push(match connected {
-                Ok(session) if !pgleap_agent::pg::sql::in_recovery(&session).await? => {
+                Ok(session) if !pgleap_postgres::sql::in_recovery(&session).await? => {
                     return Ok((login, session));
                 }
                 Ok(_) => format!("the server at {} is a standby; connect to the primary", login.host()),
@@ -118,14 +117,11 @@ impl Login {
             .and_then(|text| text.parse().ok())
             .filter(|seconds| *seconds > 0)
             .unwrap_or(CONNECT_TIMEOUT_SECONDS);
-        let (client, connection) =
-            tokio::time::timeout(Duration::from_secs(seconds), config.connect(self.tls.clone()))
+        let session =
+            tokio::time::timeout(Duration::from_secs(seconds), Session::open(&config, self.tls.clone()))
                 .await
                 .with_context(context)?
                 .with_context(context)?;
-        let version =
-            connection.parameter("server_version").and_then(PgVersion::parse).unwrap_or(PgVersion(0));
-        let session = Session::new(client, connection, version);
         let sql = "SELECT pg_catalog.current_setting('transaction_read_only'), pg_catalog.current_setting('search_path')";
         if !session
             .query_typed(sql, &[])
@@ -149,7 +145,11 @@ impl Login {
 }
 
 #[async_trait::async_trait]
-impl Connect for Login {
+impl Server for Login {
+    fn id(&self) -> ServerId {
+        ServerId(format!("{}:{}", self.host(), self.port()))
+    }
+
     async fn connect(&self, database: &str) -> Result<Session> {
         let modes = if self.host().starts_with('/') && self.listed("hostaddr").is_none() {
             &[SslMode::Disable]

@@ -6,15 +6,15 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use pgleap_agent::host::durable;
-use pgleap_agent::upgrade::config_file::debian_name;
-use pgleap_agent::upgrade::one_server::unit_of;
 use pgleap_common::tls::Role;
 use pgleap_coordinator::pki;
 use pgleap_core::fleet::{self, ClusterSpec};
 use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
+use pgleap_host::upgrade::config_file::debian_name;
+use pgleap_host::upgrade::one_server::unit_of;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
+use pgleap_system::durable;
 
 use super::server::Server;
 use super::{Installation, ROLE, Result, Setup, failed, own_dir, user};

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use nix::unistd::{User, geteuid};
-use pgleap_agent::wait::Wait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::literal;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{ApplyFleetRequest, AuditRequest, ReportRequest, ShowFleetRequest, StatusRequest};
+use pgleap_system::wait::Wait;
 use serde::{Deserialize, Serialize};
 
 use crate::client::request_id;
@@ -199,7 +199,7 @@ impl Installation {
     }
 
     fn save(&self) -> Result<()> {
-        pgleap_agent::host::durable::private_directory(&own_dir())
+        pgleap_system::durable::private_directory(&own_dir())
             .map_err(failed("create the configuration directory"))?;
         files::write(
             &own_dir().join("installation.toml"),

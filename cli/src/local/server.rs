@@ -37,7 +37,7 @@ impl Server {
             .join("cwd")
             .read_link()
             .ok()
-            .filter(|directory| !pgleap_agent::pg::standby::is_configured(directory))?;
+            .filter(|directory| !pgleap_host::pg::standby::is_configured(directory))?;
         let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
         let [pid, _, _, port, socket_dir, ..] = Vec::from_iter(text.lines())[..] else { return None };
         let bin_dir = process.join("exe").read_link().ok()?.parent()?.to_owned();

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
-use pgleap_agent::config::AgentConfig;
-use pgleap_agent::error::{Result, WithContext};
-use pgleap_agent::host::program::Program;
-use pgleap_agent::inspect::service;
-use pgleap_agent::pooler::Installed;
+use pgleap_host::pooler::Installed;
+use pgleap_host::service;
 use pgleap_proto::agent::ServiceQuery;
 use pgleap_proto::node::Conninfo;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 use serde_json::{Value, json};
 use tokio_postgres::error::SqlState;
 

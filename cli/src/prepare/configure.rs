@@ -6,18 +6,18 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess, geteuid};
-use pgleap_agent::config::TakeoverConfig;
-use pgleap_agent::error::{Result, WithContext};
-use pgleap_agent::host::durable;
-use pgleap_agent::host::program::Program;
-use pgleap_agent::patroni::disabled;
-use pgleap_agent::patroni::takeover_files::{member_file, replaced};
-use pgleap_agent::pg::sql::in_recovery;
 use pgleap_common::patroni::Config;
 use pgleap_common::quote::{ident, sh};
 use pgleap_core::check::archives_nothing;
 use pgleap_core::fleet::OldNodeSpec;
+use pgleap_host::patroni::disabled;
+use pgleap_host::patroni::takeover_files::{member_file, replaced};
+use pgleap_postgres::sql::in_recovery;
 use pgleap_proto::node::Node;
+use pgleap_system::config::TakeoverConfig;
+use pgleap_system::durable;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 use serde_json::{Value, json};
 
 use super::clients::{self, Pooler};

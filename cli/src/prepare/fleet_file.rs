@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use jiff::Timestamp;
-use pgleap_agent::error::{Result, WithContext};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_core::fleet::parse_new;
 use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
+use pgleap_system::error::{Result, WithContext};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
-use pgleap_agent::error::{Result, StepError, WithContext};
-use pgleap_agent::pg::sql::{self, Session};
 use pgleap_common::patroni::{Access, Config};
 use pgleap_core::patroni::{ImportedCluster, Sources, discover};
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, StepError, WithContext};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 

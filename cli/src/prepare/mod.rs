@@ -13,8 +13,8 @@ mod service;
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
-use pgleap_agent::error::{Result, StepError, WithContext};
 use pgleap_core::fleet::{ClusterSpec, OldNodeSpec, parse_new};
+use pgleap_system::error::{Result, StepError, WithContext};
 use serde::Deserialize;
 use serde_json::json;
 

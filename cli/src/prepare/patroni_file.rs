@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgleap_agent::patroni::takeover_files::replace_in;
+use pgleap_host::patroni::takeover_files::replace_in;
 use pgleap_proto::node::Node;
 use serde_json::{Value, json};
 

@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use pgleap_agent::config::IniOption;
-use pgleap_agent::error::{Result, WithContext};
-use pgleap_agent::host::program::Program;
-use pgleap_agent::patroni::takeover_files::section_of;
+use pgleap_host::patroni::takeover_files::section_of;
 use pgleap_proto::node::Node;
+use pgleap_system::config::IniOption;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 
 use super::{read, refusal, word};
 

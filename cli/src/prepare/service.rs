@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Pid, User, initgroups, setgid, setuid};
-use pgleap_agent::error::{Result, WithContext};
-use pgleap_agent::host::program::Program;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 
 use super::{DIRECTORY, UNIT, read, refusal, word};
 

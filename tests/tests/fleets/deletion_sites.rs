@@ -1,4 +1,4 @@
-//! No deletion bypasses `agent/src/deletions.rs`, except those that `deletion_sites.txt` explains.
+//! No deletion bypasses `system/src/deletions.rs`, except those that `deletion_sites.txt` explains.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,7 +49,7 @@ fn no_deletion_bypasses_the_gate() -> Result<()> {
     }
     ensure!(
         found.is_empty() && gone.is_empty(),
-        "found {found:#?} instead of {gone:#?}: use agent/src/deletions.rs, and update docs/deletions.md"
+        "found {found:#?} instead of {gone:#?}: use system/src/deletions.rs, and update docs/deletions.md"
     );
     Ok(())
 }

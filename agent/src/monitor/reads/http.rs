@@ -13,20 +13,19 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::ext::ReasonPhrase;
 use hyper::{Method, Request, Response, StatusCode, header};
-use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
-
 use pgleap_common::connection_limit::ConnectionLimit;
 use pgleap_common::http_server;
 use pgleap_common::metrics::Page;
 use pgleap_proto::bounds::{MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE};
+use pgleap_system::clock::now_us;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use super::super::health::{HealthCheck, Verdict, evaluate};
 use super::super::node::MonitoredNode;
 use super::super::nodes::NodeMonitors;
 use super::bounds::Bounds;
-use crate::host::clock::now_us;
 
 /// Answers until it is cancelled.
 pub async fn serve(

@@ -1,16 +1,16 @@
-//! On the subscriber's primary: keeps its [counters](crate::pg::counters) ahead of the publisher's.
+//! On the subscriber's primary: keeps its [counters](pgleap_postgres::counters) ahead of the publisher's.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use pgleap_host::fence::pause_window;
+use pgleap_host::task::Task;
+use pgleap_postgres::{counters, shared, sql};
 use pgleap_proto::agent::Counters;
+use pgleap_system::error::Result;
 
-use crate::error::Result;
-use crate::fence::pause_window;
-use crate::globals::Link;
 use crate::monitor::node::MonitoredNode;
-use crate::pg::{counters, shared, sql};
-use crate::task::Task;
+use crate::replication::globals::Link;
 
 const MAX_LAG_BYTES: u64 = 1 << 20;
 const MAX_LAG_MS: u64 = 3_000;

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use pgleap_common::statements::ddl::GAP;
+use pgleap_host::task::Task;
+use pgleap_host::upgrade::altered_settings;
+use pgleap_postgres::shared;
+use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::traffic::Condition;
+use pgleap_system::error::redact::redacted;
+use pgleap_system::error::retry::Failures;
+use pgleap_system::error::{Code, Result, WithContext};
 
-use crate::error::redact::redacted;
-use crate::error::retry::Failures;
-use crate::error::{Code, Result, WithContext};
-use crate::globals::user_mappings;
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::pg::shared;
-use crate::pg::sql::{self, Session, ident};
+use crate::replication::globals::user_mappings;
 use crate::switchover::left_ddl::IS_LEFT;
-use crate::task::Task;
-use crate::upgrade::altered_settings;
 
 /// The most statements that one database reports.
 const MAX_STATEMENTS: i64 = 50;

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use pgleap_host::fence::{self, pause_window};
+use pgleap_host::task::Task;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::hazards::{self, Hazard};
+use pgleap_postgres::shared;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::traffic::Condition;
+use pgleap_system::error::{Code, Result, WithContext};
 
-use crate::error::{Code, Result, WithContext};
-use crate::fence::{self, pause_window};
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::pg::ddl::{self, Installed};
-use crate::pg::hazards::{self, Hazard};
-use crate::pg::shared;
-use crate::pg::sql::{self, Session};
-use crate::task::Task;
 
 /// The application's DDL waits behind the locks of a round.
 pub(super) const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";

@@ -1,15 +1,14 @@
-//! The periodic checks of [`crate::fence`], and what a reboot needs.
+//! The periodic checks of [`pgleap_host::fence`], and what a reboot needs.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::fence::early_guard::{self, NewNode};
+use pgleap_host::fence::{GuardRecord, repair_backup, rewind};
+use pgleap_host::task::{Scope, Task, table};
+use pgleap_host::upgrade::{config_file, one_server};
 use pgleap_proto::step::KeepTraffic;
-
-use crate::error::Result;
-use crate::fence::early_guard::{self, NewNode};
-use crate::fence::{GuardRecord, repair_backup, rewind};
-use crate::task::{Scope, Task, table};
-use crate::upgrade::{config_file, one_server};
+use pgleap_system::error::Result;
 
 pub(in crate::monitor) fn start(host: &Scope) {
     let guard =

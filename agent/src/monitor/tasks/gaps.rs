@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use pgleap_proto::traffic::Condition;
+use pgleap_system::error::{Code, Result};
 
-use crate::error::{Code, Result};
 use crate::monitor::node::{MonitoredNode, Source};
 use crate::monitor::tasks::resync::Due;
-use crate::resync::gap::{Repair, summary};
+use crate::replication::resync::gap::{Repair, summary};
 
 pub(super) async fn repair(monitored: Arc<MonitoredNode>) -> Result<()> {
     let Some(due) = Due::of(&monitored, |condition| condition.is(Code::ReplicationGap)) else {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::task::Task;
+use pgleap_postgres::shared;
+use pgleap_postgres::sql;
+use pgleap_system::error::Result;
 use tokio::time::Instant;
 
-use crate::error::Result;
-use crate::globals::{self, Mode, Problem, Report, Subscriber, legacy};
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::pg::shared;
-use crate::pg::sql;
-use crate::task::Task;
+use crate::replication::globals::{self, Mode, Problem, Report, Subscriber, legacy};
 
 /// With thousands of roles a pull takes long. The next one waits this many times as long, up to
 /// [`MERGE_RETRY_INTERVAL`].

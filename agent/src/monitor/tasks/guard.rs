@@ -10,20 +10,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgleap_host::fence;
+use pgleap_host::fence::hold;
+use pgleap_host::state::records::{self, Guarded};
+use pgleap_postgres::{sql, subscription_owner};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Cluster;
+use pgleap_system::clock::now_us;
+use pgleap_system::error::Result;
 
-use crate::error::Result;
-use crate::fence;
-use crate::fence::hold;
-use crate::host::clock::now_us;
 use crate::monitor::node::MonitoredNode;
 use crate::monitor::primaries::STALE_US;
 use crate::monitor::sampler::Sample;
-use crate::pg::{sql, subscription_owner};
-use crate::state::records::{self, Guarded};
 
 /// Timeout for terminating the clients' sessions.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::fence::pause_window;
+use pgleap_host::task::Task;
+use pgleap_postgres::shared;
 use pgleap_proto::traffic::Condition;
+use pgleap_system::error::{Code, Result};
 use tokio::time::Instant;
 
-use crate::error::{Code, Result};
-use crate::fence::pause_window;
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::pg::shared;
 use crate::switchover::handover::{self, Background};
-use crate::task::Task;
 
 /// Each copy connects to every database of both primaries, and scans their large objects and unlogged tables.
 const COPY_INTERVAL: Duration = Duration::from_secs(60);

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::task::Task;
+use pgleap_postgres::{sql, subscriptions};
+use pgleap_system::error::Result;
 
-use crate::error::Result;
 use crate::monitor::heartbeat::HeartbeatWriter;
 use crate::monitor::node::MonitoredNode;
-use crate::pg::{sql, subscriptions};
-use crate::task::Task;
 
 /// The task checks more often whether a primary has begun to accept writes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl Task for Heartbeat {
         }
         self.is_writing = true;
         // The other databases must get their heartbeats on time, so this counts as transient.
-        written.map_err(|error| error.with_code(crate::error::Code::StatementInterrupted))
+        written.map_err(|error| error.with_code(pgleap_system::error::Code::StatementInterrupted))
     }
 
     fn next(&self, period: Duration) -> Option<Duration> {

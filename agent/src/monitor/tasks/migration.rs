@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::statements::ddl as statements;
+use pgleap_host::fence;
+use pgleap_host::task::Task;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::{ddl, shared};
 use pgleap_proto::traffic::Cluster;
+use pgleap_system::error::{Result, StepError, WithContext, required};
+use pgleap_system::wait::Wait;
 
-use crate::error::{Result, StepError, WithContext, required};
 use crate::monitor::node::MonitoredNode;
 use crate::monitor::tasks::ddl_upkeep::SESSION_SETTINGS;
-use crate::pg::sql::{self, Session};
-use crate::pg::{ddl, shared};
-use crate::task::Task;
-use crate::wait::Wait;
-use crate::{fence, globals, migration};
+use crate::replication::{globals, migration};
 
 /// How long a round waits for open transactions.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);

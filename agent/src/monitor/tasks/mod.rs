@@ -18,11 +18,12 @@ pub(crate) mod stale_slots;
 
 use std::sync::Arc;
 
+use pgleap_host::task::table::{self, Spec};
+use pgleap_host::task::{Scope, Task};
+use pgleap_system::error::Result;
+
 use super::node::MonitoredNode;
 use super::primaries::Primaries;
-use crate::error::Result;
-use crate::task::table::{self, Spec};
-use crate::task::{Scope, Task};
 
 pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Option<Arc<Primaries>>) {
     if let Some(primaries) = primaries {

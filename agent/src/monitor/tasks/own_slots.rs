@@ -4,18 +4,18 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use pgleap_host::fence::hold;
+use pgleap_host::task::{Task, lock};
+use pgleap_postgres::sql;
+use pgleap_postgres::subscriptions::{self, Launcher};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::traffic::{Condition, ObserveReply};
+use pgleap_system::error::{Code, Result};
 
-use crate::continuity::own_slots;
-use crate::error::{Code, Result};
-use crate::fence::hold;
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::pg::sql;
-use crate::pg::subscriptions::{self, Launcher};
+use crate::replication::continuity::own_slots;
 use crate::switchover::advance_idle;
-use crate::task::{Task, lock};
 
 pub(super) struct Advance {
     monitored: Arc<MonitoredNode>,

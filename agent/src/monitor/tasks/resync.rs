@@ -5,13 +5,13 @@ use std::sync::Arc;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, Validate};
 use pgleap_proto::traffic::{Cluster, Condition};
+use pgleap_system::error::{Code, Result};
+use pgleap_system::report::Reporter;
 
-use crate::continuity::is_publisher;
-use crate::error::{Code, Result};
 use crate::monitor::node::MonitoredNode;
-use crate::report::Reporter;
-use crate::resync::Resync;
-use crate::validate::request::{Compare, in_background};
+use crate::replication::continuity::is_publisher;
+use crate::replication::resync::Resync;
+use crate::replication::validate::request::{Compare, in_background};
 
 /// The databases that have work for [`Resync`].
 pub(super) struct Due<'a> {

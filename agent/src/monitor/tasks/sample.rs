@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::pg::apply::ApplyWatch;
+use pgleap_host::task::{Task, lock};
+use pgleap_system::error::{Code, Result, StepError};
 use tokio::time::{Instant, timeout};
 
-use crate::error::{Code, Result, StepError};
 use crate::monitor::node::MonitoredNode;
 use crate::monitor::primaries::Primaries;
 use crate::monitor::sampler::Sampler;
-use crate::pg::apply::ApplyWatch;
-use crate::task::{Task, lock};
 
 /// Timeout of one sample, after which its sessions are closed. It is long, because reconnecting makes a busy
 /// server slower still. The previous sample becomes stale much earlier.

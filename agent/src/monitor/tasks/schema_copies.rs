@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use pgleap_host::task::Task;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::side::Side;
+use pgleap_system::error::{Result, required};
+use pgleap_system::peer_client;
 use tonic::transport::Channel;
 
-use crate::definitions::copies::Copies;
-use crate::error::{Result, required};
 use crate::monitor::node::MonitoredNode;
-use crate::peer_client;
-use crate::task::Task;
+use crate::replication::definitions::copies::Copies;
 
 pub(super) struct Follower {
     monitored: Arc<MonitoredNode>,

@@ -9,15 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_common::slot::SlotName;
+use pgleap_postgres::slots::{self, Slot};
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, WithContext};
 
-use crate::continuity::own_slots;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, WithContext};
 use crate::monitor::node::MonitoredNode;
-use crate::pg::slots::{self, Slot};
-use crate::pg::sql;
+use crate::replication::continuity::own_slots;
 
 /// Whether a slot is stale, on a node that the plan does not name as primary.
 ///

@@ -117,6 +117,6 @@ fn running_server_invalidates_the_offer() {
     let stale = offer.stale();
     server.kill().unwrap();
     server.wait().unwrap();
-    assert!(stale.is_some_and(|why| why.is(crate::error::Code::RelinkDirectoryInUse)));
+    assert!(stale.is_some_and(|why| why.is(pgleap_system::error::Code::RelinkDirectoryInUse)));
     assert_eq!(offer.stale(), None);
 }

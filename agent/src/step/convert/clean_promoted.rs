@@ -7,17 +7,18 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use pgleap_common::statements;
+use pgleap_host::pg::marker;
+use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::{identities, slots, unlogged_sequences};
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CleanPromoted, CleanedOutput, Output, output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::definitions;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithCode, WithContext};
-use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::{identities, marker, slots, unlogged_sequences};
+use crate::replication::definitions;
 use crate::step::{Probe, Step};
 
 /// The file that keeps the list of dropped objects for the report, in case the agent is killed in between.
@@ -65,7 +66,7 @@ impl Inherited {
 
 impl CleanPromotedStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn record_path(&self) -> Result<PathBuf> {

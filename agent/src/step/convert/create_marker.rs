@@ -9,17 +9,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_common::statements::ddl::{self, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
+use pgleap_postgres::ddl::{Installed, installed};
+use pgleap_postgres::identities;
+use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreateMarker, DdlPolicy, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::definitions;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::globals::{self, Mode};
-use crate::pg::ddl::{Installed, installed};
-use crate::pg::identities;
-use crate::pg::sql::{self, Session, ident};
+use crate::replication::definitions;
+use crate::replication::globals::{self, Mode};
 use crate::step::{Probe, Step};
 
 /// Longest wait for transactions that were running DDL when the event triggers were created.
@@ -42,7 +42,7 @@ enum SchemaState {
 
 impl CreateMarkerStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     async fn connect(&self, database: &str) -> Result<Session> {
@@ -280,7 +280,7 @@ impl Step for CreateMarkerStep {
             return Ok(());
         }
         self.check_server(true).await?;
-        crate::pg::labels::remove(&sql::connect_any(node).await?, "").await?;
+        pgleap_postgres::labels::remove(&sql::connect_any(node).await?, "").await?;
         for database in sql::with_copies(node, &self.0.databases, &self.0.tag).await? {
             self.remove_from(cx, &database).await?;
         }

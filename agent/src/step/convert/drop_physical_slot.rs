@@ -2,21 +2,21 @@
 //! fill the disk of the old cluster.
 
 use async_trait::async_trait;
+use pgleap_host::upgrade::config_copy;
+use pgleap_postgres::{slots, sql};
 use pgleap_proto::step::{CreatePhysicalSlot, DropPhysicalSlot, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::pg::{slots, sql};
 use crate::step::seed::create_physical_slot::CreatePhysicalSlotStep;
 use crate::step::{Probe, Step};
-use crate::upgrade::config_copy;
 
 /// See [`DropPhysicalSlot`].
 pub struct DropPhysicalSlotStep(pub DropPhysicalSlot);
 
 impl DropPhysicalSlotStep {
     async fn exists(&self) -> Result<bool> {
-        let node = crate::error::required(&self.0.node, "node")?;
+        let node = pgleap_system::error::required(&self.0.node, "node")?;
         let slot = slots::find(&sql::connect_any(node).await?, &self.0.slot).await?;
         Ok(slot.is_some() || config_copy::is_there(node, &self.0.slot))
     }

@@ -3,16 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_host::fence::memberships::{self, Memberships};
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::{control, log_target, marker, standby};
+use pgleap_host::state::records::{self, Record};
+use pgleap_postgres::sql;
 use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::step::{HaltStandby, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::fence::memberships::{self, Memberships};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::{control, log_target, marker, sql, standby};
-use crate::state::records::{self, Record};
 use crate::step::{Probe, Step};
 
 /// The cluster state of a standby after a clean shutdown (`dbState`, pg_controldata.c).
@@ -42,7 +43,7 @@ pub struct HaltStandbyStep(pub HaltStandby);
 
 impl HaltStandbyStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     /// The error for a node that is not a standby. `finish --decommission` stops standbys, too, and cannot be

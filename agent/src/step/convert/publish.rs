@@ -9,17 +9,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
+use pgleap_host::state::readers;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::identities;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Publish};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ddl::{self, Installed};
-use crate::pg::identities;
-use crate::pg::sql::{self, Session};
-use crate::state::readers;
+use crate::replication::wal_guard;
 use crate::step::{Probe, Step};
-use crate::wal_guard;
 
 /// Publishing locks no table. These limits apply to catalogs that another session has locked.
 const SET_TIMEOUTS: &str = "SET lock_timeout = '10s'; SET statement_timeout = '60s'";
@@ -40,7 +40,7 @@ enum PublicationState {
 
 impl PublishStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     async fn connect(&self, database: &str) -> Result<Session> {

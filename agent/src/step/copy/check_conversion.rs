@@ -2,10 +2,10 @@
 
 use async_trait::async_trait;
 use pgleap_proto::step::{CheckConversion, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithCode, required};
 
-use crate::context::Context;
-use crate::copy::conversion;
-use crate::error::{Code, Result, StepError, WithCode, required};
+use crate::replication::copy::conversion;
 use crate::step::{Probe, Step};
 
 const MAX_EVIDENCE_LINES: usize = 50;

@@ -1,16 +1,16 @@
 //! Runs `initdb` with the operator's choices, and translates the old primary's configuration.
 
 use async_trait::async_trait;
+use pgleap_host::upgrade::marker::Stage;
+use pgleap_host::upgrade::{config_file, configure, initdb, new_dir, tablespaces};
 use pgleap_proto::step::{LogicalCopy, Output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, WithContext, required};
 
 use super::Request;
-use crate::context::Context;
-use crate::copy::configuration;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, WithContext, required};
+use crate::replication::copy::configuration;
 use crate::step::{Probe, Step, verify_by_probe, with_program_code};
-use crate::upgrade::marker::Stage;
-use crate::upgrade::{config_file, configure, initdb, new_dir, tablespaces};
 
 pub struct InitCopyStep(pub LogicalCopy);
 

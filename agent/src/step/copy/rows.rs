@@ -3,27 +3,28 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
+use pgleap_host::pg::ctl::{self, StopMode};
+use pgleap_host::pg::{control, listen, marker};
+use pgleap_host::upgrade::marker::Stage;
+use pgleap_postgres::{sql, subscriptions};
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{CatchUp, DatabaseSlot, LogicalCopy, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::retry::MAX_FAILURES;
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
+use pgleap_system::report::Reporter;
 
 use super::Request;
-use crate::context::Context;
-use crate::continuity::permit;
-use crate::copy::meter::{Amount, Meter};
-use crate::copy::source::Source;
-use crate::copy::target::Target;
-use crate::copy::wave::Wave;
-use crate::error::retry::MAX_FAILURES;
-use crate::error::{Code, Result, StepError, WithContext, required};
-use crate::migration;
-use crate::pg::ctl::{self, StopMode};
-use crate::pg::{control, listen, marker, sql, subscriptions};
-use crate::report::Reporter;
+use crate::replication::continuity::permit;
+use crate::replication::copy::meter::{Amount, Meter};
+use crate::replication::copy::source::Source;
+use crate::replication::copy::target::Target;
+use crate::replication::copy::wave::Wave;
+use crate::replication::link::Link;
+use crate::replication::migration;
+use crate::replication::view::View;
 use crate::step::replicate::catch_up::CatchUpStep;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::switchover::View;
-use crate::switchover::handover::Link;
-use crate::upgrade::marker::Stage;
 
 const STATEMENTS: &str = "SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('RESYNC', 'COMPARE')";
 

@@ -5,25 +5,25 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::pg::server_log::ServerLog;
+use pgleap_host::state::records::{self, CatchingUp};
+use pgleap_postgres::subscriptions::Launcher;
+use pgleap_postgres::{relations, sql, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{SlotPosition, SlotPositionsReply, SlotPositionsRequest};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CatchUp, CaughtUpOutput, DatabaseSlot, Output, Validate, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::peer_client;
+use pgleap_system::wait::Wait;
 use tonic::transport::Channel;
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::migration;
-use crate::peer_client;
-use crate::pg::server_log::ServerLog;
-use crate::pg::subscriptions::Launcher;
-use crate::pg::{relations, sql, subscriptions};
-use crate::resync::Resync;
-use crate::state::records::{self, CatchingUp};
+use crate::replication::migration;
+use crate::replication::resync::Resync;
+use crate::replication::validate::request::Compare;
 use crate::step::{Probe, Step};
-use crate::validate::request::Compare;
-use crate::wait::Wait;
 
 /// A subscription may be without a worker for this long before the step fails.
 const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -39,15 +39,15 @@ pub struct CatchUpStep(pub CatchUp);
 
 impl CatchUpStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn publisher(&self) -> Result<&Conninfo> {
-        crate::error::required(&self.0.publisher, "publisher")
+        pgleap_system::error::required(&self.0.publisher, "publisher")
     }
 
     fn publisher_node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.publisher_node, "publisher_node")
+        pgleap_system::error::required(&self.0.publisher_node, "publisher_node")
     }
 
     async fn peer(&self, cx: &Context) -> Result<PeerClient<Channel>> {

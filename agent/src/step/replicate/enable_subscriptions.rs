@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::statements;
+use pgleap_host::pg::server_log::ServerLog;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
-use crate::context::Context;
-use crate::continuity::skips;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::server_log::ServerLog;
-use crate::pg::sql::{self, Session};
-use crate::pg::subscriptions::{self, Launcher, Subscription};
-use crate::resync::gap;
+use crate::replication::continuity::skips;
+use crate::replication::resync::gap;
 use crate::step::{Probe, Step};
-use crate::wait::Wait;
 
 /// How long workers may take to start and to hear from the publisher. The launcher restarts a failed worker
 /// only after wal_retrieve_retry_interval (5 s).
@@ -28,7 +28,7 @@ pub struct EnableSubscriptionsStep(pub EnableSubscriptions);
 
 impl EnableSubscriptionsStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     async fn subscription(&self, slot: &DatabaseSlot) -> Result<(Session, Subscription)> {

@@ -3,24 +3,26 @@
 //! elsewhere.
 //!
 //! If a subscription exists already and connects to another publisher, the step redirects it to this one. If the
-//! request describes a failover, [`crate::continuity`] decides where the subscription continues.
+//! request describes a failover, [`crate::replication::continuity`] decides where the subscription continues.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::statements;
 use pgleap_common::units::count;
+use pgleap_host::fence;
+use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::subscriptions::{self, Subscription};
+use pgleap_postgres::{relations, subscription_owner, upstream};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithCode, WithContext};
-use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::subscriptions::{self, Subscription};
-use crate::pg::{relations, subscription_owner, upstream};
+use crate::replication::continuity;
 use crate::step::{Probe, Step};
-use crate::{continuity, fence, switchover};
+use crate::switchover;
 
 /// How long clients may take to leave a promoted subscriber.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,11 +32,11 @@ pub struct SubscribeStep(pub Subscribe);
 
 impl SubscribeStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn publisher(&self) -> Result<&Conninfo> {
-        crate::error::required(&self.0.publisher, "publisher")
+        pgleap_system::error::required(&self.0.publisher, "publisher")
     }
 
     fn target(&self) -> Result<Lsn> {

@@ -5,17 +5,17 @@ use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
 use pgleap_common::units::count;
+use pgleap_host::state::evidence;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, TableDifference, Validate, ValidatedOutput, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::resync::Resync;
-use crate::state::evidence;
+use crate::replication::resync::Resync;
+use crate::replication::validate::record::{self, Progress};
+use crate::replication::validate::request::{Compare, examples};
+use crate::replication::validate::scope::Scope;
 use crate::step::{Probe, Step};
-use crate::validate::record::{self, Progress};
-use crate::validate::request::{Compare, examples};
-use crate::validate::scope::Scope;
 
 /// Number of differing tables that the message names.
 const MAX_NAMED_TABLES: usize = 5;

@@ -2,17 +2,17 @@
 //! replayed WAL past the conversion. So they are removed, and the new cluster's Patroni clones its leader.
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Daemon, check_config_dir, check_has_leader};
+use pgleap_host::pg::data_dir;
+use pgleap_host::state::records;
+use pgleap_host::upgrade::config_file;
 use pgleap_proto::step::{ConvertMember, Output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, required};
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, required};
-use crate::patroni::{Daemon, check_config_dir, check_has_leader};
-use crate::pg::data_dir;
-use crate::state::records;
 use crate::step::route::keep_traffic::KeepTrafficStep;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::config_file;
 
 /// See [`ConvertMember`].
 pub struct ConvertMemberStep(pub ConvertMember);

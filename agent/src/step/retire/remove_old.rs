@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::fence::HbaFile;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::pg::data_dir;
+use pgleap_host::upgrade::config_file;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, RemoveOld};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Result, StepError, WithContext, required};
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Result, StepError, WithContext, required};
-use crate::fence::HbaFile;
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::data_dir;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::config_file;
 
 /// See [`RemoveOld`].
 pub struct RemoveOldStep(pub RemoveOld);

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::patroni::Daemon;
+use pgleap_host::pg::ctl;
+use pgleap_host::pg::{auto_conf, settings, standby};
+use pgleap_host::pooler::restart::Neighbors;
+use pgleap_host::upgrade::{config_file, old_layout, one_server};
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, TakePort};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Result, StepError, WithContext, required};
+use pgleap_system::wait::Wait;
 
 use super::take_rest_port::checkpoint;
-use crate::context::Context;
-use crate::error::{Result, StepError, WithContext, required};
-use crate::patroni::Daemon;
-use crate::pg::ctl;
-use crate::pg::{auto_conf, settings, sql, standby};
-use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::{config_file, old_layout, one_server};
-use crate::wait::Wait;
 
 /// See [`TakePort`].
 pub struct TakePortStep(pub TakePort);

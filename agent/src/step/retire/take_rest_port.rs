@@ -1,15 +1,16 @@
 //! Stops the Patroni of an old member, and has that of the new node beside it answer the load balancers' checks.
 
 use async_trait::async_trait;
+use pgleap_host::patroni::Daemon;
+use pgleap_host::pg::{data_dir, standby};
+use pgleap_host::pooler::member::FALL_TIME;
+use pgleap_host::pooler::restart::Neighbors;
+use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::{Output, TakePort};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Result, required};
 
-use crate::context::Context;
-use crate::error::{Result, required};
-use crate::patroni::Daemon;
-use crate::pg::{data_dir, sql, standby};
-use crate::pooler::member::FALL_TIME;
-use crate::pooler::restart::Neighbors;
 use crate::step::{Probe, Step};
 
 /// See [`TakePort`].

@@ -1,11 +1,11 @@
 //! Moves a new member to the service, file and scope of the old Patroni.
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Daemon, Takeover};
 use pgleap_proto::step::{Output, TakePort};
+use pgleap_system::context::Context;
+use pgleap_system::error::Result;
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::patroni::{Daemon, Takeover};
 use crate::step::{Probe, Step};
 
 /// See [`TakePort`].

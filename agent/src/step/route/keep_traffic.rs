@@ -11,26 +11,27 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::fence::{early_guard, hold, hold_subscriptions};
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::pg::{log_target, marker};
+use pgleap_host::state::readers;
+use pgleap_host::state::records::{self, Guarded};
+use pgleap_host::upgrade::config_file;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{KeepTraffic, Output};
 use pgleap_proto::traffic::Side;
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::continuity::{self, own_slots};
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{early_guard, hold, hold_subscriptions};
-use crate::globals;
 use crate::monitor::tasks::guard::open;
 use crate::monitor::tasks::stale_slots;
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::{log_target, marker, sql};
-use crate::state::readers;
-use crate::state::records::{self, Guarded};
+use crate::replication::continuity::{self, own_slots};
+use crate::replication::globals;
+use crate::replication::wal_guard::{self, OwnSlot, trailing_slots};
 use crate::step::convert::clean_promoted::RECORD;
 use crate::step::{Probe, Step};
-use crate::upgrade::config_file;
-use crate::wal_guard::{self, OwnSlot, trailing_slots};
 
 /// See [`KeepTraffic`].
 pub struct KeepTrafficStep(pub KeepTraffic);
@@ -156,11 +157,11 @@ impl Step for KeepTrafficStep {
         if let Ok(session) = sql::connect_any(node).await {
             crate::switchover::handover::recover(node, &session).await?;
             // A standby that was cloned during a catch-up has them too.
-            crate::throughput::settings::restore(&session).await?;
+            crate::replication::throughput::settings::restore(&session).await?;
         }
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
-        crate::fence::repair_backup(node).await?;
+        pgleap_host::fence::repair_backup(node).await?;
         self.drop_stale_slots(cx, node).await?;
         let own = own_slots::of(&self.0);
         wal_guard::retain(cx, node, |slot| {
@@ -179,7 +180,7 @@ impl Step for KeepTrafficStep {
         if cx.finishing && stays && marker::made_by_operation(cx, Path::new(&node.data_dir))? {
             for name in [marker::FILE, log_target::START_LOG, RECORD] {
                 let file = Path::new(&node.data_dir).join(name);
-                crate::host::durable::remove(&file)
+                pgleap_system::durable::remove(&file)
                     .with_context(|| format!("could not remove \"{}\"", file.display()))?;
             }
             if self.0.leader

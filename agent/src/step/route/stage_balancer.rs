@@ -5,13 +5,13 @@
 //! them, except after a `finish`.
 
 use async_trait::async_trait;
+use pgleap_host::balancer;
 use pgleap_proto::step::{Output, StageBalancer};
 use pgleap_proto::traffic::Balancer;
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::balancer;
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
 use crate::step::{Probe, Step};
 
 /// See [`StageBalancer`].

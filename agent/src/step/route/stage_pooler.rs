@@ -9,13 +9,13 @@
 //! run, the undo works on the files alone.
 
 use async_trait::async_trait;
+use pgleap_host::pooler::{Absent, Driver, Ends, ExcludedEntries, PauseLease, SessionPools, member, of};
 use pgleap_proto::step::{Output, StagePooler};
 use pgleap_proto::traffic::{Pooler, Side};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::pooler::{Absent, Driver, Ends, ExcludedEntries, PauseLease, SessionPools, member, of};
 use crate::step::{Probe, Step};
 
 /// See [`StagePooler`].

@@ -5,19 +5,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Daemon, check_has_leader};
+use pgleap_host::pg::ctl::{self, StopMode};
+use pgleap_host::pg::marker::{self, Marker};
+use pgleap_host::pg::{data_dir, paths, settings, standby};
+use pgleap_host::upgrade::config_copy;
 use pgleap_proto::step::{BorrowMember, Output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::durable;
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext, required};
-use crate::host::durable;
-use crate::patroni::{Daemon, check_has_leader};
-use crate::pg::ctl::{self, StopMode};
-use crate::pg::marker::{self, Marker};
-use crate::pg::{data_dir, paths, settings, standby};
 use crate::step::{Probe, Step, verify_by_probe};
-use crate::upgrade::config_copy;
 
 /// See [`BorrowMember`].
 pub struct BorrowMemberStep(pub BorrowMember);

@@ -9,21 +9,21 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::pg_upgrade::{self, Mode};
+use pgleap_host::upgrade::scratch::Scratch;
+use pgleap_host::upgrade::{new_dir, socket_dir};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CheckUpgrade, Output, Rehearse};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::jobs::JobStatus;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::host::jobs::JobStatus;
-use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::step::seed::rehearse::rehearse;
 use crate::step::{Probe, Step};
-use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::pg_upgrade::{self, Mode};
-use crate::upgrade::scratch::Scratch;
-use crate::upgrade::{new_dir, socket_dir};
 
 /// Name of the job.
 const JOB: &str = "pg_upgrade-check";

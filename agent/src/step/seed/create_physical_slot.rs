@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::slot::SlotName;
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::upgrade::config_copy;
+use pgleap_postgres::slots::{self, Slot};
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreatePhysicalSlot, Output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::slots::{self, Slot};
-use crate::pg::sql::{self, Session};
+use crate::replication::wal_guard::{self, OwnSlot};
 use crate::step::{Probe, Step};
-use crate::upgrade::config_copy;
-use crate::wait::Wait;
-use crate::wal_guard::{self, OwnSlot};
 
 /// How many seconds later than checkpoint_timeout the primary's next checkpoint may be replayed.
 const CHECKPOINT_GRACE_SECONDS: u64 = 60;
@@ -30,7 +30,7 @@ pub struct CreatePhysicalSlotStep(pub CreatePhysicalSlot);
 
 impl CreatePhysicalSlotStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     async fn slot(&self) -> Result<Option<Slot>> {

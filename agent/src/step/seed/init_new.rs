@@ -6,17 +6,17 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::pg::control;
+use pgleap_host::upgrade::facts::{self, SeedFacts};
+use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::{config_file, configure, initdb, new_dir};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{InitNew, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::pg::control;
 use crate::step::{Probe, Step};
-use crate::upgrade::facts::{self, SeedFacts};
-use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::{config_file, configure, initdb, new_dir};
 
 /// See [`InitNew`].
 pub struct InitNewStep(pub InitNew);

@@ -4,7 +4,7 @@
 //! restart, and Patroni remains in charge of everything else.
 //!
 //! Rules for clients in a member's own configuration file take precedence, and pgleap cannot remove them. If
-//! a member has such rules, the agent puts the fence back whenever Patroni writes over it ([`crate::fence`]).
+//! a member has such rules, the agent puts the fence back whenever Patroni writes over it ([`pgleap_host::fence`]).
 //! To find out where the rules come from, the step adds a comment to those of the dynamic configuration and
 //! checks whether it arrives in the file.
 
@@ -12,19 +12,19 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::patroni::Rest;
+use pgleap_host::fence;
+use pgleap_host::patroni::dynamic::{self, Rules};
+use pgleap_host::patroni::{Source, check_scope, cycles, lies, rest, source};
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::{Output, ProtectFromPatroni};
 use pgleap_proto::traffic::Side;
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use serde_json::{Value, json};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence;
-use crate::patroni::dynamic::{self, Rules};
-use crate::patroni::{Source, check_scope, cycles, lies, rest, source};
 use crate::step::{Probe, Step};
-use crate::wait::Wait;
 
 /// Another client may change the configuration between reading and patching it.
 const PATCH_ATTEMPTS: usize = 5;

@@ -24,20 +24,22 @@ use std::sync::OnceLock;
 use async_trait::async_trait;
 use futures::{StreamExt as _, TryStreamExt as _};
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::conninfo;
 use pgleap_common::units::count;
+use pgleap_host::pg::program;
+use pgleap_host::upgrade::fingerprint;
+use pgleap_host::upgrade::restore_errors::Failures;
+use pgleap_host::upgrade::sample_rows;
+use pgleap_host::upgrade::scratch::Scratch;
+use pgleap_postgres::sql;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
+use pgleap_system::context::{Context, REHEARSAL};
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::program::Program;
 
-use crate::context::{Context, REHEARSAL};
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::host::program::Program;
-use crate::pg::{conninfo, program, sql};
 use crate::step::{Probe, Step};
-use crate::upgrade::fingerprint;
-use crate::upgrade::restore_errors::Failures;
-use crate::upgrade::sample_rows;
-use crate::upgrade::scratch::Scratch;
 
 /// Number of attempts for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict
 /// with recovery"), and roles may change meanwhile.

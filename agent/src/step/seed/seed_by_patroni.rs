@@ -9,15 +9,15 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Seed, Streams};
+use pgleap_host::pg::ctl::{self, StopMode};
+use pgleap_host::pg::marker::Marker;
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni};
 use pgleap_proto::step::{Output, SeedByPatroni};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::patroni::{Seed, Streams};
-use crate::pg::ctl::{self, StopMode};
-use crate::pg::marker::Marker;
 use crate::step::seed::clone_node::preflight;
 use crate::step::seed::clone_node::record::{self, CloneState, Record};
 use crate::step::{Probe, Step};

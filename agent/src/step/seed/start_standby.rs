@@ -4,17 +4,18 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::server_log::ServerLog;
+use pgleap_host::pg::standby::{self, Goal, Receiver};
+use pgleap_host::pg::{marker, settings};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::upstream;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, StandbyOutput, StartStandby, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::server_log::ServerLog;
-use crate::pg::sql::{self, Session};
-use crate::pg::standby::{self, Goal, Receiver};
-use crate::pg::{marker, settings, upstream};
 use crate::step::{Probe, Step};
 
 /// See [`StartStandby`].
@@ -22,11 +23,11 @@ pub struct StartStandbyStep(pub StartStandby);
 
 impl StartStandbyStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn upstream(&self) -> Result<&Conninfo> {
-        crate::error::required(&self.0.upstream, "upstream")
+        pgleap_system::error::required(&self.0.upstream, "upstream")
     }
 
     /// Whether the node keeps its configuration: an adopted standby does until the conversion.

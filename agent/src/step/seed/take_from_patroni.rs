@@ -9,16 +9,17 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Seed, Streams};
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::marker;
+use pgleap_host::pg::standby;
+use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, SeedPatroni};
 use pgleap_proto::step::{Output, TakeFromPatroni};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::patroni::{Seed, Streams};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::standby;
-use crate::pg::{marker, sql};
 use crate::step::seed::clone_node::record::{self, Record};
 use crate::step::{Probe, Step};
 

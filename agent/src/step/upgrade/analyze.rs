@@ -8,15 +8,16 @@
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_host::pg::program;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Analyze, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, WithContext};
+use pgleap_system::jobs::JobStatus;
+use pgleap_system::program::Program;
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, WithContext};
-use crate::host::jobs::JobStatus;
-use crate::host::program::Program;
-use crate::pg::{program, sql};
 use crate::step::{Probe, Step};
 
 /// See [`Analyze`].
@@ -45,7 +46,7 @@ fn runs(old_major: u32, new_major: u32) -> &'static [Run] {
 }
 
 fn command(node: &Node, run: &Run, jobs: u32) -> Program {
-    let (port, jobs) = (crate::pg::ctl::port(node).to_string(), jobs.max(1).to_string());
+    let (port, jobs) = (pgleap_postgres::LocalHost::of(node).port().to_string(), jobs.max(1).to_string());
     program(node, "vacuumdb")
         .args(["--all", "--verbose", "--jobs", &jobs])
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])

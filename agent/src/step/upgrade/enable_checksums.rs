@@ -2,11 +2,11 @@
 //! checkpoint. `pg_checksums` writes the control file last, so an interrupted run is simply repeated.
 
 use async_trait::async_trait;
+use pgleap_host::pg::{control, program};
 use pgleap_proto::step::{EnableChecksums, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Result, required};
 
-use crate::context::Context;
-use crate::error::{Result, required};
-use crate::pg::{control, program};
 use crate::step::{Probe, Step, verify_by_probe};
 
 /// See [`EnableChecksums`].

@@ -1,17 +1,17 @@
-//! Fences the new primary, from before its first start until it accepts writes. See [`crate::fence`].
+//! Fences the new primary, from before its first start until it accepts writes. See [`pgleap_host::fence`].
 //! After a failover the step runs again on the promoted node, which the agent may be fencing at the same time.
 
 use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::fence::early_guard::{self, Role};
+use pgleap_host::fence::{self, Fence};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{FenceNode, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::fence::early_guard::{self, Role};
-use crate::fence::{self, Fence};
 use crate::step::{Probe, Step};
 
 /// How long clients may take to leave a running server.
@@ -22,7 +22,7 @@ pub struct FenceNodeStep(pub FenceNode);
 
 impl FenceNodeStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     async fn fence(&self, cx: &Context) -> Result<Fence> {

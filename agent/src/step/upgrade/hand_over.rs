@@ -8,16 +8,16 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::fence;
+use pgleap_host::patroni::{Daemon, MemberView, Role};
+use pgleap_host::upgrade::durability;
 use pgleap_proto::step::{HandOver, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::wait::Wait;
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError};
-use crate::fence;
-use crate::patroni::{Daemon, MemberView, Role};
 use crate::step::{Probe, Step};
-use crate::upgrade::durability;
-use crate::wait::Wait;
 
 /// How long it may take until a fence that Patroni has written over is in effect again.
 const REFENCE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,17 +6,17 @@
 //! Until the standby streams again, pgleap's slot retains WAL for it.
 
 use async_trait::async_trait;
+use pgleap_host::patroni::{Daemon, MemberView, Role};
+use pgleap_host::pg::ctl::{self, StopMode};
+use pgleap_host::upgrade::durability;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{HandOverReplica, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::patroni::{Daemon, MemberView, Role};
-use crate::pg::ctl::{self, StopMode};
-use crate::pg::sql;
 use crate::step::{Probe, Step};
-use crate::upgrade::durability;
 
 /// See [`HandOverReplica`].
 pub struct HandOverReplicaStep(pub HandOverReplica);

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use pgleap_common::units::count;
+use pgleap_host::pg::control;
 use pgleap_proto::step::{OfferFiles, Output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::control;
 use crate::relink::layout::{Pair, check_path};
 use crate::relink::offer::{Offer, OfferedTablespace, control_digest, running_in};
 use crate::step::{Probe, Step};

@@ -9,20 +9,20 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::pg::control;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::pg_upgrade::{self, Mode};
+use pgleap_host::upgrade::{new_dir, old_control, socket_dir, tablespaces};
 use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::step::{Output, Upgrade};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::jobs::JobStatus;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::host::jobs::JobStatus;
-use crate::pg::control;
-use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::step::{Probe, Step};
-use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::pg_upgrade::{self, Mode};
-use crate::upgrade::{new_dir, old_control, socket_dir, tablespaces};
 
 /// Purpose of the socket directory.
 const SOCKET_PURPOSE: &str = "pg_upgrade";

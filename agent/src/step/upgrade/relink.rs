@@ -8,24 +8,24 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_host::pg::marker::{FILE, first_entry};
+use pgleap_host::pg::{auto_conf, control, listen, paths};
+use pgleap_host::upgrade::config_file;
+use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::new_dir::{remove_tree, wipe};
+use pgleap_host::upgrade::wal_dir;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Relink};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
+use pgleap_system::jobs::JobStatus;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithCode, WithContext};
-use crate::host::jobs::JobStatus;
-use crate::pg::marker::{FILE, first_entry};
-use crate::pg::{auto_conf, control, listen, paths};
 use crate::relink::command::{Shell, progress, rsync};
 use crate::relink::destination::{Destination, Transfer, plan};
 use crate::relink::offer::running_in;
 use crate::relink::remote::PrimaryAgent;
 use crate::step::{Probe, Step};
-use crate::upgrade::config_file;
-use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::new_dir::{remove_tree, wipe};
-use crate::upgrade::wal_dir;
 
 /// How often a transfer is tried if its connection breaks.
 const TRANSFER_ATTEMPTS: u32 = 5;
@@ -267,7 +267,7 @@ impl Nodes<'_> {
                 .with_hint("Remove the directory, then retry."));
             }
         }
-        crate::host::durable::private_directory(data)
+        pgleap_system::durable::private_directory(data)
             .with_context(|| format!("could not create \"{}\"", data.display()))?;
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         std::fs::set_permissions(data, private)
@@ -283,7 +283,7 @@ impl Nodes<'_> {
         wipe(data, &[FILE], Evidence::Unused)?;
         if place.wal {
             let wal = data.join("pg_wal");
-            crate::host::durable::private_directory(&wal)
+            pgleap_system::durable::private_directory(&wal)
                 .with_context(|| format!("could not access \"{}\"", wal.display()))?;
             cx.report.log(
                 "pgleap",

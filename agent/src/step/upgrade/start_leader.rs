@@ -9,17 +9,18 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::fence::{self, early_guard, schedulers};
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::marker;
+use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::{durability, moved, wal_dir};
+use pgleap_postgres::sql;
 use pgleap_proto::step::{Output, StartLeader};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{self, early_guard, schedulers};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::{marker, sql};
 use crate::step::{Probe, Step};
-use crate::upgrade::marker::{Marker, Stage};
-use crate::upgrade::{durability, moved, wal_dir};
 
 /// See [`StartLeader`].
 pub struct StartLeaderStep(pub StartLeader);

@@ -8,25 +8,25 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_host::fence;
+use pgleap_host::fence::early_guard::{self, Role};
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::server_log::ServerLog;
+use pgleap_host::pg::standby::{self, Goal, Receiver};
+use pgleap_host::pg::{control, marker, primary_limits, settings};
+use pgleap_host::upgrade::{durability, moved, slot_sync, wal_dir};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::upstream::{self, Identity};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, StandbyOutput, StartReplica, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence;
-use crate::fence::early_guard::{self, Role};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::server_log::ServerLog;
-use crate::pg::sql::{self, Session};
-use crate::pg::standby::{self, Goal, Receiver};
-use crate::pg::upstream::{self, Identity};
-use crate::pg::{control, marker, primary_limits, settings};
 use crate::step::{Probe, Step};
-use crate::upgrade::{durability, moved, slot_sync, wal_dir};
 
 /// See [`StartReplica`].
 pub struct StartReplicaStep(pub StartReplica);
@@ -218,7 +218,7 @@ fn may_start(node: &Node, operation: &str, verified: bool, file: Option<&Ownersh
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::upgrade::marker::{Marker, Stage};
+    use pgleap_host::upgrade::marker::{Marker, Stage};
 
     fn file(text: &str) -> Option<OwnershipFile> {
         Some(serde_json::from_str(text).unwrap())

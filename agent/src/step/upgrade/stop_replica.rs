@@ -9,17 +9,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::pg::control;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{ControlData, Node};
 use pgleap_proto::step::{Output, StopReplica, StoppedOutput, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::wait::Wait;
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Result, WithContext};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::{control, sql};
 use crate::step::{Probe, Step};
-use crate::wait::Wait;
 
 /// Longest wait without any replay. The standby replays what it has received without the primary, and cannot
 /// receive more.

@@ -16,14 +16,14 @@
 use async_trait::async_trait;
 use pgleap_common::extensions::{self, Decision};
 use pgleap_common::units::count;
+use pgleap_postgres::extensions::content_of_extensions;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, UpdateExtensions};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::extensions::content_of_extensions;
-use crate::pg::sql;
 use crate::step::{Probe, Step};
 
 /// See [`UpdateExtensions`].

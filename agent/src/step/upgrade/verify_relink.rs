@@ -9,11 +9,11 @@ use std::path::Path;
 use async_trait::async_trait;
 use pgleap_common::units::count;
 use pgleap_proto::step::{Output, VerifiedOutput, VerifyRelink, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::peer_client;
 use tonic::Code as GrpcCode;
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::peer_client;
 use crate::relink::compare::{CompareError, Tree, compare};
 use crate::relink::layout::standby_tablespace;
 use crate::relink::manifest::tablespace_root;

@@ -3,23 +3,24 @@
 use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::fence;
+use pgleap_host::pg;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::{neighbors, slots, sql, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
 use pgleap_proto::traffic::{Cluster, ConsumersReply, Side, SideDatabase};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Code, Result, WithContext};
+use pgleap_system::wait::Wait;
 
-use super::super::view::View;
-use super::primary::Link;
 use super::{consumers, large_objects, overwrite, unlogged};
-use crate::config::AgentConfig;
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Code, Result, WithContext};
-use crate::fence;
-use crate::globals;
-use crate::pg::ddl::{self, Installed};
-use crate::pg::{self, neighbors, slots, sql, subscriptions};
-use crate::saving::Saver;
-use crate::wait::Wait;
+use crate::replication::globals;
+use crate::replication::link::Link;
+use crate::replication::saving::Saver;
+use crate::replication::view::View;
 
 /// The most that one round advances the WAL position, so that standbys and the archive keep up.
 const MAX_WAL_STEP: u64 = 1 << 30;

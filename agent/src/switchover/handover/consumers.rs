@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_host::patroni::{self, dynamic};
+use pgleap_postgres::sql::{Session, literal};
+use pgleap_postgres::{neighbors, slots};
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::CONSUMERS;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Consumer, Handover};
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use serde_json::Value;
 
 use super::super::sessions::make_durable;
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant, overwrite};
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::patroni::{self, dynamic};
-use crate::pg::sql::{Session, literal};
-use crate::pg::{neighbors, slots};
-use crate::wait::Wait;
+use crate::replication::link::Link;
 
 /// New WAL makes a WAL sender send a keepalive, which most consumers answer with their position.
 const NUDGE_INTERVAL: Duration = Duration::from_millis(20);

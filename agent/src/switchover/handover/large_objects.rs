@@ -6,24 +6,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use futures::future::{try_join, try_join_all};
+use pgleap_postgres::sql::Session;
+use pgleap_postgres::{large_objects, subscriptions};
 use pgleap_proto::handover::LARGE_OBJECTS;
-use pgleap_proto::traffic::{Handover, LargeObject, LargeObjectsRequest, SideDatabase};
+use pgleap_proto::traffic::{Handover, LargeObjectsRequest, SideDatabase};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::OwnedMutexGuard;
 
-use super::super::view::View;
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant, overwrite};
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::Session;
-use crate::pg::{large_objects, subscriptions};
-use crate::saving::{Data, Saver};
+use crate::replication::large_objects::{BATCH_OBJECTS, Verified, copy_batch};
+use crate::replication::link::Link;
+use crate::replication::saving::{Data, Saver};
+use crate::replication::view::View;
 
-/// The objects of one transaction. Each takes a lock.
-pub(crate) const BATCH_OBJECTS: usize = 64;
-
-/// For each object, the publisher's and the subscriber's version at which their contents were equal.
-type Verified = HashMap<u32, (i64, i64)>;
 /// The data directory and the database.
 type Place = (String, String);
 
@@ -143,41 +139,6 @@ pub(super) async fn copy(
         verified.extend(equal);
     }
     Ok(())
-}
-
-pub(crate) async fn copy_batch(
-    link: &Link,
-    session: &Session,
-    database: &str,
-    oids: &[u32],
-    evidence: Evidence,
-) -> Result<Verified> {
-    let by_oid = |objects: Vec<LargeObject>| objects.into_iter().map(|object| (object.oid, object));
-    let mut own: HashMap<u32, LargeObject> = by_oid(large_objects::describe(session, oids).await?).collect();
-    let digest = |oid: &u32| own.get(oid).map(|object| object.digest.clone()).unwrap_or_default();
-    let digests = oids.iter().map(|oid| (*oid, digest(oid))).collect();
-    let request = LargeObjectsRequest { source: Some(link.request(database)), digests, without_pages: false };
-    let mut parts = link.reply(link.client().large_objects(request).await)?.into_inner();
-    let (mut published, mut replaced) = (HashMap::new(), Vec::new());
-    while let Some(part) = link.reply(parts.message().await)? {
-        if let Some(object) = part.object {
-            if digest(&object.oid) != object.digest {
-                large_objects::replace(session, &object, evidence).await?;
-                replaced.push(object.oid);
-            }
-            published.insert(object.oid, object);
-        } else if let Some(oid) = replaced.last() {
-            large_objects::append(session, *oid, &part).await?;
-        }
-    }
-    let removed = Vec::from_iter(oids.iter().copied().filter(|oid| !published.contains_key(oid)));
-    large_objects::unlink(session, &removed, evidence).await?;
-    own.extend(by_oid(large_objects::describe(session, &replaced).await?));
-    let verify = |(oid, object): (u32, LargeObject)| match own.get(&oid) {
-        Some(own) if own.digest == object.digest => Ok((oid, (object.version, own.version))),
-        _ => Err(StepError::new(Code::HandoverFailed, format!("the copy of large object {oid} differs"))),
-    };
-    published.into_iter().map(verify).collect()
 }
 
 /// Compares the contents and attributes of all objects. Returns their number, those that differ, and whether one of

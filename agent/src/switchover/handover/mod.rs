@@ -22,15 +22,14 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Handover;
 
 pub use background::Background;
-pub(crate) use large_objects::{BATCH_OBJECTS, copy_batch as copy_large_objects};
-pub(crate) use primary::Link;
 pub(super) use primary::Primary;
 
 use super::sessions::Sessions;
-use crate::error::{Code, Result, StepError};
-use crate::fence;
-use crate::pg::sql::{self, Session};
-use crate::pg::{labels, neighbors};
+use crate::replication::link::Link;
+use pgleap_host::fence;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::{labels, neighbors};
+use pgleap_system::error::{Code, Result, StepError};
 
 /// The key of the record.
 const PENDING: &str = "handover";
@@ -101,7 +100,7 @@ pub(super) fn is_empty(handover: &Handover) -> bool {
 
 /// Runs the statements that every [`drain`] needs.
 pub(super) async fn warm_up(sessions: &Sessions) -> Result<()> {
-    try_join_all(sessions.0.iter().map(|one| crate::pg::large_objects::exist(&one.session))).await?;
+    try_join_all(sessions.0.iter().map(|one| pgleap_postgres::large_objects::exist(&one.session))).await?;
     neighbors::names(sessions.any()?).await.map(drop)
 }
 

@@ -3,16 +3,17 @@
 //! A cluster's marker row has the number of the attempt that last fenced it as the source. Its data of one kind may be
 //! overwritten if it has a record with the same number, or has never accepted writes.
 
+use pgleap_postgres::sql::{Session, ident};
+use pgleap_postgres::{labels, neighbors};
 use pgleap_proto::traffic::{Side, SideDatabase};
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 
 use super::super::slots::sealed_row;
-use super::super::view::View;
-use super::primary::{Link, Primary};
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext, required};
-use crate::pg::sql::{Session, ident};
-use crate::pg::{labels, neighbors};
-use crate::saving::{Data, Saver};
+use super::primary::Primary;
+use crate::replication::link::Link;
+use crate::replication::saving::{Data, Saver};
+use crate::replication::view::View;
 
 fn key(kind: &str, database: &SideDatabase) -> String {
     format!("{kind} {}", database.forward_slot)

@@ -3,21 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_common::tls::TlsIdentity;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::handover_source_client::HandoverSourceClient;
-use pgleap_proto::traffic::{HandoverOptions, SourceRequest};
-use tonic::Status;
-use tonic::transport::Channel;
+use pgleap_proto::traffic::HandoverOptions;
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::super::sessions::Sessions;
-use super::super::view::View;
-use crate::config::AgentConfig;
-use crate::error::{Code, Result, StepError, WithContext, required};
-use crate::peer_client;
-use crate::pg::sql::{self, Session};
-use crate::saving::Saver;
-use crate::wait::Wait;
+use crate::replication::saving::Saver;
+use crate::replication::view::View;
 
 /// How much longer than its limit a participant may take, to report its own reason.
 const GRACE_PERIOD: Duration = Duration::from_millis(200);
@@ -70,36 +65,5 @@ impl Primary<'_> {
             let message = format!("that takes more than {} ms of the pause", self.options.limit_ms);
             StepError::timeout(Code::PauseLimitExceeded, message)
         })?
-    }
-}
-
-/// The connection from the subscriber's agent to the publisher's.
-pub(crate) struct Link {
-    client: HandoverSourceClient<Channel>,
-    pub(super) node: Node,
-}
-
-impl Link {
-    pub async fn connect(view: &View, tls: &TlsIdentity) -> Result<Link> {
-        let node = required(&view.other().node, "node")?.clone();
-        let channel = peer_client::channel(&view.other().agent, &node.host, tls).await?;
-        let client =
-            HandoverSourceClient::new(channel).max_decoding_message_size(pgleap_proto::MAX_MESSAGE_BYTES);
-        Ok(Link { client, node })
-    }
-
-    pub fn client(&self) -> HandoverSourceClient<Channel> {
-        self.client.clone()
-    }
-
-    pub fn request(&self, database: &str) -> SourceRequest {
-        SourceRequest { node: Some(self.node.clone()), database: database.to_owned() }
-    }
-
-    /// Converts the result of a call.
-    pub fn reply<T>(&self, result: Result<T, Status>) -> Result<T> {
-        result.map_err(|status| {
-            peer_client::refused(&self.node.host, "could not read from the publisher", &status)
-        })
     }
 }

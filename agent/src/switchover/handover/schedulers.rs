@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 
 use async_trait::async_trait;
+use pgleap_host::fence::{self, schedulers};
+use pgleap_postgres::labels;
+use pgleap_postgres::sql::{Session, literal};
 use pgleap_proto::traffic::Handover;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::fence::{self, schedulers};
-use crate::pg::labels;
-use crate::pg::sql::{Session, literal};
+use crate::replication::link::Link;
 
 /// The settings that start a scheduler, each with the value that stops it.
 const SETTINGS: [(&str, &str); 2] = [("cron.launch_active_jobs", "off"), ("pg_partman_bgw.dbname", "")];

@@ -3,18 +3,19 @@
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::Feature;
+use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::{neighbors, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::SUBSCRIPTIONS;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Handover, IncomingSubscription, SubscriptionDefinition};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::super::workers::{self, Workers};
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::globals;
-use crate::pg::sql::{self, Session, ident, literal};
-use crate::pg::{neighbors, subscriptions};
+use crate::replication::globals;
+use crate::replication::link::Link;
 
 /// The condition for the subscription `$2` of the database `$1`.
 macro_rules! named {

@@ -4,12 +4,13 @@
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use pgleap_proto::traffic::{DatabaseTypes, Handover};
+use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::types::Json;
 
 use super::super::sessions::Database;
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant};
-use crate::error::{Result, WithContext};
+use crate::replication::link::Link;
 
 /// The most types, and the most applications, that a note names.
 const MAX_NAMED: usize = 8;

@@ -1,21 +1,22 @@
 //! Unlogged tables: each is compared in the background, before the pause and within it, and copied if it differs.
 
 use async_trait::async_trait;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::{subscriptions, unlogged};
 use pgleap_proto::handover::{MAX_UNLOGGED_BYTES, UNLOGGED_TABLES};
 use pgleap_proto::traffic::{Handover, RowBatch, SideDatabase, UnloggedRowsRequest, UnloggedTable};
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::types::Type;
 use tonic::Streaming;
 
 use super::super::sessions::Database;
-use super::super::view::View;
-use super::primary::{Link, Primary};
+use super::primary::Primary;
 use super::{Notes, Participant, overwrite};
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ddl::{self, Installed};
-use crate::pg::sql::{Session, ident, literal};
-use crate::pg::{subscriptions, unlogged};
-use crate::saving::{Data, Saver};
+use crate::replication::link::Link;
+use crate::replication::saving::{Data, Saver};
+use crate::replication::view::View;
 
 pub(super) struct UnloggedTables;
 

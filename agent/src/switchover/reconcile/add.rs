@@ -3,17 +3,17 @@
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_common::units::count;
+use pgleap_postgres::as_owner;
+use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::peer_client;
 
 use super::{LocalTable, name_of, open, reconciled_row, sequences, texts};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::peer_client;
-use crate::pg::as_owner;
-use crate::pg::sql::{Session, ident};
+use crate::replication::view::View;
 use crate::switchover::may_write;
 use crate::switchover::sessions::Database;
-use crate::switchover::view::View;
 
 pub(super) async fn run(view: &View, tls: &TlsIdentity, commit: bool) -> Result<CarryReply> {
     let other = view.other();

@@ -3,9 +3,8 @@
 
 use std::collections::HashMap;
 
+use pgleap_postgres::pgoutput::{self, Cell, Malformed, Message, Parsed, Relation};
 use pgleap_proto::agent::{OfferedRow, OfferedTable, OfferedValue};
-
-use crate::pg::pgoutput::{self, Cell, Malformed, Message, Parsed, Relation};
 
 /// PostgreSQL's own types have oids below this one (transam.h, `FirstNormalObjectId`). Their equality
 /// operators need no search path.

@@ -1,21 +1,21 @@
 //! Clear: deletes the offered rows on the subscriber, without this deletion being replicated. Replication
 //! then delivers the same rows from the publisher.
 
+use pgleap_postgres::as_owner;
+use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_proto::agent::{OfferedRow, OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::CarryReply;
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Result, WithContext};
 
 use super::{LocalTable, name_of, no_offer, offered, open, replicated_back, texts};
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Result, WithContext};
-use crate::pg::as_owner;
-use crate::pg::sql::{Session, ident, literal};
+use crate::replication::view::View;
 use crate::switchover::sessions::Database;
 use crate::switchover::slots;
-use crate::switchover::view::View;
 
 pub(super) async fn run(view: &View) -> Result<CarryReply> {
     let sessions = open(view).await?;
-    let _held = crate::fence::hold(view.node()).await;
+    let _held = pgleap_host::fence::hold(view.node()).await;
     slots::check_idle(view, &sessions).await?;
     for database in &sessions.0 {
         let operation = &view.cluster.operation;

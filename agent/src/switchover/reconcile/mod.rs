@@ -22,15 +22,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use pgleap_common::tls::TlsIdentity;
+use pgleap_postgres::sql::{PRINTED_ALIKE, Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable, OfferedValue};
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest};
+use pgleap_system::config::AgentConfig;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::sessions::{Database, Sessions};
-use super::view::{View, missing_field};
-use crate::config::AgentConfig;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::{PRINTED_ALIKE, Session, ident};
+use crate::replication::view::{View, missing_field};
 
 /// Time limits of every statement and every lock in this module.
 const TIMEOUTS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '10s'";

@@ -8,20 +8,20 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_common::units::count;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt, StrayRows};
+use pgleap_system::deletions::{Evidence, Statement};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use tokio_postgres::types::ToSql;
 
 use super::changes::Changes;
 use super::{OFFERS, Offer, clear, name_of, open, replicated_back};
-use crate::deletions::{Evidence, Statement};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::{self, Session};
+use crate::replication::view::View;
 use crate::switchover::sessions::{Database, Sessions, make_durable};
-use crate::switchover::view::View;
 use crate::switchover::{local_writes, slots};
-use crate::wait::Wait;
 
 /// The most rows of one database that pgleap copies at once. More rows need a migration of their own.
 const MAX_ROWS: usize = 10_000;
@@ -50,7 +50,7 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
             let rows = read(view, database, upto).await?;
             if rows.tables.is_empty() {
                 // The inserted rows were deleted again, so there is nothing to copy.
-                let _held = crate::fence::hold(view.node()).await;
+                let _held = pgleap_host::fence::hold(view.node()).await;
                 slots::advance_one(view, database, upto).await?;
                 continue;
             }
@@ -113,9 +113,9 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let own = view.own_slot(&database.facts);
     // Other code checks the original slot every second, and a switchover may need it.
     let copy = SlotName::Session(Purpose::LocalWrites).copy(SlotName::Database(own));
-    let (slot, held): (String, _) = match crate::pg::slots::check_copies(view.node()) {
+    let (slot, held): (String, _) = match pgleap_postgres::slots::check_copies(view.node()) {
         Ok(()) => (session.query_one(&copy, &[]).await.with_context(context)?.get("slot_name"), None),
-        Err(_) => (own.to_owned(), Some(crate::fence::hold(view.node()).await)),
+        Err(_) => (own.to_owned(), Some(pgleap_host::fence::hold(view.node()).await)),
     };
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
     let (position, options) = (upto.to_string(), local_writes::options(view));

@@ -1,11 +1,11 @@
 //! Advances sequences past the values that copied rows already use. Otherwise the cluster that accepts writes
 //! would return them again.
 
+use pgleap_postgres::sql::Session;
 use pgleap_proto::agent::OfferedTable;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::name_of;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::Session;
 
 /// The most values to skip in one sequence. If a row's value is further away, the operator has to set the
 /// sequence.

@@ -28,7 +28,7 @@ BEGIN
   RETURN EXISTS (SELECT FROM {schema}.tasks() WHERE relation = of_table AND step = 'stale');
 END $$;
 
--- Whether the initial copy is in progress. agent/src/copy/target.sql has its functions.
+-- Whether the initial copy is in progress. agent/src/replication/copy/target.sql has its functions.
 CREATE FUNCTION {schema}.is_seeding() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
   IF to_regnamespace('{copy}') IS NULL THEN RETURN false; END IF;

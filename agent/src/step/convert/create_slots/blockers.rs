@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
+use pgleap_postgres::sql::Session;
 use pgleap_proto::step::DatabaseSlot;
-
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::sql::Session;
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 /// The most blockers to name.
 const MAX_BLOCKERS: usize = 10;

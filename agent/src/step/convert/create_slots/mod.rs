@@ -12,20 +12,20 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_common::slot::SlotName;
 use pgleap_common::statements;
+use pgleap_postgres::slots::{self, Slot};
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreateSlots, DatabaseSlot, Output, SlotsOutput, output};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::Evidence;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 use tokio::time::{Instant, interval};
 use tokio_postgres::NoTls;
 
-use crate::context::Context;
-use crate::deletions::Evidence;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::slots::{self, Slot};
-use crate::pg::sql::{self, Session};
+use crate::replication::wal_guard::{self, OwnSlot};
 use crate::step::{Probe, Step};
-use crate::wait::Wait;
-use crate::wal_guard::{self, OwnSlot};
 
 /// How often the step logs which transactions it waits for.
 const BLOCKER_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ enum SlotState {
 
 impl CreateSlotsStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     /// The slots, as the WAL guard records them. The agent creates the trailing slots that the record names.
@@ -311,7 +311,7 @@ impl Step for CreateSlotsStep {
         // whatever its role.
         let server = sql::connect_any(node).await?;
         // Trailing slots are created under the same lock.
-        let _held = crate::fence::hold(node).await;
+        let _held = pgleap_host::fence::hold(node).await;
         for wanted in &self.0.slots {
             slots::drop(&server, &SlotName::Trailing(&wanted.slot).to_string(), Evidence::Scratch).await?;
             let Some(slot) = slots::find(&server, &wanted.slot).await? else { continue };

@@ -15,18 +15,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::server_log::ServerLog;
+use pgleap_host::pg::{control, history, marker, standby};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::upstream;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, RecoverTo, RecoveredOutput, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::server_log::ServerLog;
-use crate::pg::sql::{self, Session};
-use crate::pg::{control, history, marker, standby, upstream};
 use crate::step::{Probe, Step};
-use crate::wait::Wait;
 
 /// The step fails if recovery makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,11 +46,11 @@ enum Progress {
 
 impl RecoverToStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn upstream(&self) -> Result<&Conninfo> {
-        crate::error::required(&self.0.upstream, "upstream")
+        pgleap_system::error::required(&self.0.upstream, "upstream")
     }
 
     fn data_dir(&self) -> Result<&Path> {
@@ -237,7 +238,7 @@ impl Step for RecoverToStep {
             // with the settings of this step.
             Progress::Promoted { .. } => Ok(Probe::Ready),
             Progress::Before { .. } => {
-                crate::pg::settings::check_data_directory(node).await?;
+                pgleap_host::pg::settings::check_data_directory(node).await?;
                 let upstream = upstream::identify(node, self.upstream()?).await?;
                 let own = control::read(node, self.data_dir()?).await?.system_identifier;
                 if upstream.system_identifier != own {
@@ -320,7 +321,7 @@ impl Step for RecoverToStep {
         if manager.state().await? != ServerState::Stopped {
             manager.stop(StopMode::Fast).await?;
         }
-        crate::pg::recovery_conf::set_overrides(node, &[])?;
+        pgleap_host::pg::recovery_conf::set_overrides(node, &[])?;
         let data_dir = self.data_dir()?;
         let left_standby = standby::is_configured(data_dir);
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {

@@ -2,16 +2,16 @@
 //! not happen between its promotion and its upgrade.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_host::fence::memberships;
+use pgleap_host::fence::schedulers::stem;
+use pgleap_host::pg::settings::configured;
+use pgleap_host::pg::{hba, standby};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, WithContext};
 
 use super::fence_path;
-use crate::context::Context;
-use crate::error::{Code, Result, WithContext};
-use crate::fence::memberships;
-use crate::fence::schedulers::stem;
-use crate::pg::settings::configured;
-use crate::pg::{hba, standby};
 
 /// Libraries that start jobs as soon as a server is promoted. The old primary would not have what these jobs
 /// write here.
@@ -49,10 +49,10 @@ pub(super) async fn write_fence(cx: &Context, node: &Node) -> Result<Option<Stri
     };
     let path = fence_path(cx, node);
     if let Some(parent) = path.parent() {
-        crate::host::durable::private_directory(parent)
+        pgleap_system::durable::private_directory(parent)
             .with_context(|| format!("could not access \"{}\"", parent.display()))?;
     }
-    crate::host::durable::write(&path, fenced.as_bytes())
+    pgleap_system::durable::write(&path, fenced.as_bytes())
         .with_context(|| format!("could not write \"{}\"", path.display()))?;
     Ok(Some(path.to_string_lossy().into_owned()))
 }
@@ -63,7 +63,7 @@ pub(super) fn remove_fence(cx: &Context, node: &Node) -> Result<()> {
     if !path.exists() {
         return Ok(());
     }
-    crate::host::durable::remove(&path).with_context(|| format!("could not remove \"{}\"", path.display()))
+    pgleap_system::durable::remove(&path).with_context(|| format!("could not remove \"{}\"", path.display()))
 }
 
 /// The settings, in the order in which the server needs them.

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_host::pg::{control, marker, standby};
+use pgleap_postgres::{sql, upstream};
 use pgleap_proto::node::{Conninfo, Node};
-
-use crate::context::Context;
-use crate::error::{Code, Result, StepError};
-use crate::pg::ctl::{self, ServerState};
-use crate::pg::{control, marker, sql, standby, upstream};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError};
 
 /// Passes if the directory contains a standby of the same cluster that is stopped, or that runs and streams.
 pub(super) async fn check(

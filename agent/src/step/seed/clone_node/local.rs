@@ -9,15 +9,16 @@ use std::sync::Arc;
 
 use pgleap_common::pg_version::Feature;
 use pgleap_common::slot::{Purpose, SlotName};
+use pgleap_host::pg::data_dir::{entries, in_tablespace};
+use pgleap_host::pg::marker;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
+use pgleap_system::context::Context;
+use pgleap_system::durable;
+use pgleap_system::error::{Result, WithContext};
 
 use super::preflight::{Origin, megabytes};
-use crate::context::Context;
-use crate::copy::meter::{Amount, Meter};
-use crate::error::{Result, WithContext};
-use crate::host::durable;
-use crate::pg::data_dir::{entries, in_tablespace};
-use crate::pg::{marker, sql};
+use crate::replication::copy::meter::{Amount, Meter};
 
 /// Directories whose contents a base backup omits. The WAL is copied afterwards.
 const EMPTIED: [&str; 8] = [

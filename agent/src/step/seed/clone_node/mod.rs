@@ -10,20 +10,22 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::conninfo;
+use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::marker::Marker;
+use pgleap_host::pg::{control, listen, paths, program, settings, standby};
+use pgleap_host::upgrade::{config_copy, config_file, wal_dir};
+use pgleap_postgres::upstream;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{CloneNode, ClonedOutput, Output, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::jobs::JobStatus;
+use pgleap_system::program::Program;
 
 use self::preflight::Origin;
 use self::record::{Aside, CloneState, Filled, Record};
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::host::jobs::JobStatus;
-use crate::host::program::Program;
-use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::marker::Marker;
-use crate::pg::{conninfo, control, listen, paths, program, settings, standby, upstream};
 use crate::step::{Probe, Step};
-use crate::upgrade::{config_copy, config_file, wal_dir};
 
 const JOB: &str = "pg_basebackup";
 
@@ -32,11 +34,11 @@ pub struct CloneNodeStep(pub CloneNode);
 
 impl CloneNodeStep {
     fn node(&self) -> Result<&Node> {
-        crate::error::required(&self.0.node, "node")
+        pgleap_system::error::required(&self.0.node, "node")
     }
 
     fn upstream(&self) -> Result<&Conninfo> {
-        crate::error::required(&self.0.upstream, "upstream")
+        pgleap_system::error::required(&self.0.upstream, "upstream")
     }
 
     fn data_dir(&self) -> Result<&Path> {
@@ -128,7 +130,7 @@ impl CloneNodeStep {
             config_copy::put_if_outside(neighbor, &self.0.slot).await?;
             let copied = tokio::select! {
                 copied = local::copy(cx, neighbor, self.node()?, origin) => copied,
-                error = crate::wal_guard::until_release(cx.guard.as_ref(), neighbor) => Err(error),
+                error = crate::replication::wal_guard::until_release(cx.guard.as_ref(), neighbor) => Err(error),
             };
             return copied.and(config_copy::remove(neighbor, Some(&self.0.slot)));
         }
@@ -210,8 +212,8 @@ impl CloneNodeStep {
             config_file::write(cx, node, data_dir)?;
         }
         // The upstream's file may name a recovery target, a trigger file or a delay.
-        if let Some(file) = crate::pg::recovery_conf::path(node) {
-            crate::host::durable::write(&file, b"")
+        if let Some(file) = pgleap_host::pg::recovery_conf::path(node) {
+            pgleap_system::durable::write(&file, b"")
                 .with_context(|| format!("could not write file \"{}\"", file.display()))?;
         }
         standby::write_identity(node)?;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use pgleap_postgres::upstream::{self, Identity};
 use pgleap_proto::node::{Conninfo, Node};
+use pgleap_system::context::Context;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::record::{self, Filled};
-use crate::context::Context;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::upstream::{self, Identity};
 
 /// A tablespace of the upstream, and the directory of its clone.
 #[derive(Debug, Clone, PartialEq, Eq)]

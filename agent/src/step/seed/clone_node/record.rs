@@ -10,12 +10,11 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use pgleap_host::pg::marker::{self, Marker};
+use pgleap_system::context::Context;
+use pgleap_system::deletions::{self, Evidence};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::{Deserialize, Serialize};
-
-use crate::context::Context;
-use crate::deletions::{self, Evidence};
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::marker::{self, Marker};
 
 /// A directory that the clone fills.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +92,7 @@ impl Record {
     pub(in crate::step) fn begin(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
         if let Some(parent) = path.parent() {
-            crate::host::durable::private_directory(parent)
+            pgleap_system::durable::private_directory(parent)
                 .with_context(|| format!("could not access \"{}\"", parent.display()))?;
         }
         marker::write_file(&path, self).map_err(|error| {
@@ -113,7 +112,7 @@ impl Record {
     /// Removes the record beside the directory.
     pub(in crate::step) fn forget(&self, data_dir: &Path) -> Result<()> {
         let path = beside(data_dir);
-        crate::host::durable::remove(&path)
+        pgleap_system::durable::remove(&path)
             .with_context(|| format!("could not remove \"{}\"", path.display()))
     }
 

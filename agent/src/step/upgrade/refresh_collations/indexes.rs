@@ -1,7 +1,7 @@
 //! Finds what depends on the order of some collations in a database. It changes nothing.
 
-use crate::error::{Result, WithContext};
-use crate::pg::sql::Session;
+use pgleap_postgres::sql::Session;
+use pgleap_system::error::{Result, WithContext};
 
 /// Types whose values sort by one of the collations in $1, whatever the column's own collation is: ranges
 /// over text, row types, and types made of these. `rngmultitypid` exists since 14, so the rows are read as

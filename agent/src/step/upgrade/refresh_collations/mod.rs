@@ -18,16 +18,16 @@ use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
+use pgleap_host::pg::marker::{self, Marker};
+use pgleap_postgres::collations::{self, Collation, DEFAULT};
+use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CollationsOutput, Output, RefreshCollations, output};
+use pgleap_system::context::Context;
+use pgleap_system::error::required;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::error::required;
-use crate::error::{Code, Result, StepError, WithContext};
-use crate::pg::collations::{self, Collation, DEFAULT};
-use crate::pg::marker::{self, Marker};
-use crate::pg::sql::{self, Session, ident};
 use crate::step::{Probe, Step};
 
 /// A file in the data directory which says that this step has dealt with the old primary's versions. No

@@ -1,0 +1,248 @@
+//! Copies the schema of a database, as of one position in the publisher's WAL.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::identity;
+use pgleap_host::pg::program;
+use pgleap_postgres::Server;
+use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_proto::node::Node;
+use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
+use tokio_postgres::error::SqlState;
+
+use super::publisher;
+use crate::replication::{definitions, globals};
+
+/// How long to wait for a dump during which no DDL commits.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
+/// The reply has to fit into one message.
+const MAX_BYTES: usize = 15 << 20;
+
+/// The locale options of `CREATE DATABASE` on version `$1`, the comment, and the other options.
+const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
+      pg_encoding_to_char(encoding), datcollate, datctype), \
+    CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
+      WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
+    'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), ''), \
+    format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
+    FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
+      quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
+
+/// The relations that may have rows, with their sizes.
+const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relname, pg_table_size(c.oid))), '[]')::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+    WHERE CASE WHEN c.oid >= 16384 AND relkind IN ('r', 'm') AND relpersistence = 'p' THEN pg_relation_size(c.oid) > 0 END";
+
+fn refusal(message: String) -> StepError {
+    StepError::new(Code::DatabaseNotChanged, message)
+}
+
+/// Dumps a new database that has pgleap's schema `tag` and a slot, for a subscriber of version `major`.
+pub async fn dump(
+    node: &Node,
+    database: &str,
+    (tag, major): (&str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
+    let (session, schema) = (publisher::connect(node, database, tag).await?, ident(tag));
+    let reply = without_ddl(&session, tag, || attempt(node, &session, (database, tag, major), state_dir))
+        .await
+        .with_context(context)?;
+    if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
+        return Err(refusal(format!("its definitions exceed {} MB", MAX_BYTES >> 20)).context(context()));
+    }
+    let views = format!(
+        "{}; SET pgleap.local = 'internal'; SET lock_timeout = '10s'; \
+         SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class WHERE relkind = 'm' AND relispopulated",
+        sql::PRINTED_ALIKE
+    );
+    session.batch_execute(&views).await.with_context(context).map(|()| reply)
+}
+
+/// As [`dump`], for the copy of a whole cluster. The outlines are arrays of schema, name and size.
+pub async fn dump_for_copy(
+    node: &Node,
+    database: &str,
+    (tag, major): (&str, u32),
+    state_dir: &Path,
+    is_replicated: bool,
+) -> Result<DatabaseDump> {
+    let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
+    if !is_replicated {
+        let schema = describe(node, &sql::connect(node, database).await?, (database, tag, major), state_dir)
+            .await
+            .with_context(context)?;
+        return Ok(DatabaseDump { schema: Some(schema), definitions: b"[]".into() });
+    }
+    let session = publisher::connect(node, database, tag).await?;
+    let read = || async {
+        let mut schema = attempt(node, &session, (database, tag, major), state_dir).await?;
+        schema.outlines =
+            session.query_one(SIZES, &[]).await.with_context(|| "could not measure the tables")?.get(0);
+        let definitions = Vec::from_iter(definitions::read(node, &[database.to_owned()], "").await?);
+        Ok(DatabaseDump {
+            schema: Some(schema),
+            definitions: serde_json::to_vec(&definitions).with_context(|| "could not encode it")?,
+        })
+    };
+    without_ddl(&session, tag, read).await.with_context(context)
+}
+
+/// Repeats `read` until no DDL has committed meanwhile.
+async fn without_ddl<T, F: Future<Output = Result<T>>>(
+    session: &Session,
+    tag: &str,
+    read: impl Fn() -> F,
+) -> Result<T> {
+    let (schema, context) = (ident(tag), || "could not check for DDL");
+    if session
+        .execute(&format!("SELECT FROM {schema}.marker WHERE mark <> 0"), &[])
+        .await
+        .with_context(context)?
+        > 0
+    {
+        return Err(refusal("it is already replicated".to_owned()));
+    }
+    let wait = Wait::of(QUIET_TIMEOUT);
+    loop {
+        // The dump contains these statements, so the repair of a later gap must not replay them.
+        let forget = format!(
+            "SELECT {schema}.maintain(true); DELETE FROM {schema}.ddl; DELETE FROM {schema}.local_changes"
+        );
+        session.batch_execute(&forget).await.with_context(context)?;
+        let result = read().await;
+        if session.execute(&format!("SELECT FROM {schema}.ddl"), &[]).await.with_context(context)? == 0 {
+            return result;
+        }
+        if !wait.again().await {
+            return Err(refusal("the schema keeps changing".to_owned()));
+        }
+    }
+}
+
+/// The result is valid only if no DDL has committed meanwhile.
+async fn attempt(
+    node: &Node,
+    session: &Session,
+    (database, tag, major): (&str, &str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let (schema, context) = (ident(tag), || "could not read the catalogs");
+    let position =
+        session.query_one("SELECT pg_logical_emit_message(true, 'pgleap', 'schema')::text AS lsn", &[]).await;
+    let lsn = sql::lsn(&position.with_context(context)?, "lsn")?.0;
+    // pg_dump omits the comments of row types, which record the original replica identities.
+    let sql = format!(
+        "SELECT coalesce({schema}.outlines(ARRAY(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+           WHERE CASE WHEN {schema}.logged(ARRAY[c.oid]) <> '{{}}' AND {schema}.is_replicated(nspname) THEN pg_relation_size(c.oid) > 0 END)), '[]')::text, \
+         (SELECT coalesce(string_agg(format('COMMENT ON TYPE %s IS %L;', reltype::regtype, obj_description(reltype, 'pg_type')), ''), '') \
+           FROM ({}) AS replaced JOIN pg_class c ON c.oid = replaced.oid)",
+        identity::REPLACED
+    );
+    let tables = session.query_one(&sql, &[]).await.with_context(context)?;
+    let reply = describe(node, session, (database, tag, major), state_dir).await?;
+    Ok(SchemaReply {
+        statements: reply.statements + tables.get::<_, &str>(1),
+        lsn,
+        outlines: tables.get(0),
+        ..reply
+    })
+}
+
+async fn describe(
+    node: &Node,
+    session: &Session,
+    (database, tag, major): (&str, &str, u32),
+    state_dir: &Path,
+) -> Result<SchemaReply> {
+    let row = session
+        .query_one(OPTIONS, &[&major.cast_signed()])
+        .await
+        .with_context(|| "could not read the catalogs")?;
+    let script = pg_dump(node, database, (tag, major), state_dir).await?;
+    let statements = [public_schema(node.major, major), &portable(&script)].concat();
+    Ok(SchemaReply {
+        statements,
+        options: format!("{} {}", row.get::<_, &str>(0), row.get::<_, &str>(2)),
+        comment: row.get(1),
+        options_without_locale: row.get(2),
+        ..SchemaReply::default()
+    })
+}
+
+/// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
+async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_dir: &Path) -> Result<String> {
+    let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
+    let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
+    let files = [file()?, file()?, file()?];
+    let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
+    let host = node.local_host()?;
+    host.pg_dump(database)
+        .args(["--schema-only", "--encoding=UTF8", "--no-sync", "--lock-wait-timeout=10s", "-f", &archive])
+        .run()
+        .await?;
+    let entries = host.program("pg_restore").args(["--list", &archive]).run().await?.stdout;
+    let wanted: String = entries.split_inclusive('\n').filter(|entry| !entry.contains(tag)).collect();
+    std::fs::write(&list, wanted).with_context(context)?;
+    let for_subscriber =
+        (!PgVersion(major).has(Feature::TableAccessMethods)).then_some("--no-table-access-method");
+    // Before 11.6, `-f -` names a file rather than the standard output.
+    host.program("pg_restore")
+        .args(for_subscriber)
+        .args(["--use-list", &list, "-f", &script, &archive])
+        .run()
+        .await?;
+    tokio::fs::read_to_string(&script).await.with_context(|| "could not read the output of pg_restore")
+}
+
+/// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.
+fn portable(script: &str) -> String {
+    let Some((header, body)) = script.split_once("SET client_encoding") else { return script.to_owned() };
+    let key = header.lines().find_map(|line| line.strip_prefix("\\restrict "));
+    let body = key.map_or_else(|| body.to_owned(), |key| body.replace(&format!("\\unrestrict {key}"), ""));
+    format!("SET client_encoding{body}")
+}
+
+/// A dump describes schema `public` relative to the defaults of its version, which changed in 15.
+fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
+    let is_restricted = |major| PgVersion(major).has(Feature::RestrictedPublicSchema);
+    match (is_restricted(publisher), is_restricted(subscriber)) {
+        (false, true) => {
+            "ALTER SCHEMA public OWNER TO CURRENT_USER; GRANT CREATE ON SCHEMA public TO PUBLIC;"
+        }
+        (true, false) if PgVersion(subscriber).has(Feature::DatabaseOwnerRole) => {
+            "ALTER SCHEMA public OWNER TO pg_database_owner; REVOKE CREATE ON SCHEMA public FROM PUBLIC;"
+        }
+        (true, false) => "REVOKE CREATE ON SCHEMA public FROM PUBLIC;",
+        _ => "",
+    }
+}
+
+/// Restores a schema into an empty database, in one transaction.
+pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()> {
+    let session = globals::for_changes(sql::connect(node, database).await?).await?;
+    let context = || format!("could not restore the schema on node {}", node.name);
+    match restore_without_code(&session, statements).await {
+        // A partition key may have become constant; see `disable_code.sql`.
+        Err(error) if error.code() == Some(&SqlState::INVALID_OBJECT_DEFINITION) => {
+            session.batch_execute("ROLLBACK; SET pgleap.opaque_stubs = on").await.with_context(context)?;
+            restore_without_code(&session, statements).await.with_context(context)
+        }
+        result => result.with_context(context),
+    }
+}
+
+async fn restore_without_code(
+    session: &Session,
+    statements: &str,
+) -> std::result::Result<(), tokio_postgres::Error> {
+    let end = "DROP EVENT TRIGGER pgleap_disable_code; CALL pg_temp.enable_code(); DISCARD TEMP; COMMIT";
+    for sql in [include_str!("disable_code.sql"), statements, end] {
+        session.batch_execute(sql).await?;
+    }
+    Ok(())
+}

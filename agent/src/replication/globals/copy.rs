@@ -1,0 +1,42 @@
+//! Gives a newly initialized cluster the global objects of the publisher.
+
+use std::collections::BTreeSet;
+
+use pgleap_postgres::sql::{self, ident, literal};
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, WithContext};
+
+use super::merge::{Action, merge};
+use super::state::Snapshot;
+use super::subscriber::decode;
+use super::{Link, read};
+
+/// Can be repeated. Roles keep their OIDs, as in a physical clone, because renamed roles are recognized by them.
+pub async fn copy(link: &Link, node: &Node) -> Result<()> {
+    let publisher: Snapshot = decode(&link.globals("", "").await?.snapshot.unwrap_or_default())?;
+    let session = read::for_changes(sql::connect_any(node).await?).await?;
+    let own = read::snapshot(&session, node).await?.state;
+    for (role, oid) in publisher.state.roles().filter(|(role, _)| !own.has_role(role)) {
+        let sql = match own.roles().find(|(former, own)| *own == oid && !publisher.state.has_role(former)) {
+            Some((former, _)) => format!("ALTER ROLE {} RENAME TO {}", ident(former), ident(role)),
+            None => format!(
+                "CREATE ROLE {0}; UPDATE pg_authid SET oid = {2} WHERE rolname = {1} AND {2} >= 16384 AND NOT EXISTS (SELECT FROM pg_authid WHERE oid = {2})",
+                ident(role),
+                literal(role),
+                oid.unwrap_or_default()
+            ),
+        };
+        session.batch_execute(&sql).await.with_context(|| format!("could not create role \"{role}\""))?;
+    }
+    let own = read::snapshot(&session, node).await?;
+    // The configuration files have what ALTER SYSTEM has set.
+    for (key, action) in merge(&mut own.state.clone(), &publisher, &own, &BTreeSet::new()) {
+        if let Action::Run(statements) = action {
+            session
+                .batch_execute(&statements)
+                .await
+                .with_context(|| format!("could not copy {}", super::Problem::new(&key, "").object))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,77 @@
+//! Replicates global objects from the publisher's agent to the subscriber's agent: roles, passwords,
+//! memberships, role and database settings, database owners and privileges, and `ALTER SYSTEM`. None of them
+//! is written to a table. `docs/design/ddl.md` explains the design.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `state.rs`, `read.rs`, `read*.sql` | the typed state of a server, and reading it from the catalogs |
+//! | `merge.rs`, `renames.rs`, `versions.rs`, `statements.rs` | what the subscriber has to run; no I/O |
+//! | `base.rs` | the records from which a merge starts |
+//! | `publisher.rs`, `link.rs`, `subscriber.rs` | serving a pull; pulling; applying the merge |
+//! | `problem.rs` | changes that were not applied, as `status` shows them |
+//! | `user_mappings.rs` | options of user mappings, which may contain passwords |
+//! | `legacy.rs` | operations that still replicate through the table `shared` |
+
+mod base;
+mod copy;
+pub(crate) mod legacy;
+mod link;
+mod merge;
+mod problem;
+pub(crate) mod publisher;
+mod read;
+mod renames;
+mod state;
+mod statements;
+mod subscriber;
+pub mod user_mappings;
+mod versions;
+
+pub use base::record_initial_state;
+pub(crate) use base::{
+    forget, forget_base, forget_database, forget_node, record_copied_state, record_first_state,
+};
+pub(crate) use copy::copy;
+pub(crate) use link::Link;
+pub use link::peer_is_current;
+pub use problem::Problem;
+pub(crate) use read::for_changes;
+pub(crate) use subscriber::{Pass, subscribes};
+pub use subscriber::{Report, Subscriber};
+
+use pgleap_postgres::sql::{Session, ident};
+use pgleap_system::error::{Result, WithContext};
+
+/// The database whose schema decides the [`Mode`]. Both clusters choose the same one.
+pub(crate) fn home<'d>(mut databases: impl Iterator<Item = &'d str>) -> Option<&'d str> {
+    // A session with template1 would make CREATE DATABASE fail.
+    databases.find(|database| *database != "template1")
+}
+
+/// How an operation replicates global objects. It can change from `Table` to `Agents` at any time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Not at all: the release that started the operation did not replicate DDL.
+    Off,
+    /// Through the table `shared`: see [`legacy`].
+    Table,
+    /// From agent to agent.
+    Agents,
+}
+
+impl Mode {
+    /// Reads the mode from the operation's schema in the [`home`] database.
+    pub(crate) async fn of(home: &Session, schema: &str) -> Result<Mode> {
+        let [shared, ddl] = ["shared", "ddl"].map(|table| format!("{}.{table}", ident(schema)));
+        let sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL";
+        let row = home
+            .fetch_one(sql, &[&shared, &ddl])
+            .await
+            .with_context(|| format!("could not look up table {ddl}"))?;
+        Ok(match (row.get(0), row.get(1)) {
+            (true, _) => Mode::Table,
+            (false, true) => Mode::Agents,
+            (false, false) => Mode::Off,
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! Reads the global objects of a server, and opens sessions that may handle secrets.
+
+use std::path::Path;
+
+use pgleap_host::upgrade::altered_settings::translated;
+use pgleap_postgres::Server;
+use pgleap_postgres::lease::lease_any;
+use pgleap_postgres::setting_syntax;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, WithContext};
+use tokio_postgres::types::Json;
+
+use super::state::{Key, Property, Snapshot, Value};
+
+/// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
+/// A statement waits only briefly for a lock or a standby, because it is retried.
+const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
+    SET log_min_duration_statement = -1; SELECT set_config(name, off, false) \
+    FROM (VALUES ('log_min_duration_sample', '-1'), ('log_transaction_sample_rate', '0')) AS s(name, off) \
+    WHERE current_setting(name, true) IS NOT NULL; \
+    SET track_activities = off; SET pg_stat_statements.track = 'none'; SET pgaudit.log = 'none'; \
+    SET synchronous_commit = local; SET lock_timeout = '500ms'; SET statement_timeout = '10s'";
+
+/// Prepares a session for [`snapshot`] and for statements that contain secrets.
+pub async fn for_changes(session: Session) -> Result<Session> {
+    let settings = format!("{}; {FOR_CHANGES}", sql::PRINTED_ALIKE);
+    session
+        .batch_execute(&settings)
+        .await
+        .with_context(|| "could not prepare a session for changes of roles")?;
+    Ok(session)
+}
+
+/// As [`snapshot`], with a pooled session.
+pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
+    let lease = lease_any(node).await?;
+    let snapshot = snapshot(&lease, node).await?;
+    lease.release();
+    Ok(snapshot)
+}
+
+/// The session must have the settings [`sql::PRINTED_ALIKE`].
+pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
+    let context = || format!("could not read the roles and settings of node {}", node.name);
+    let mut snapshot = Snapshot { major: node.major, ..Snapshot::default() };
+    let mut rows = session.fetch(include_str!("read.sql"), &[]).await.with_context(context)?;
+    // This makes the server parse all its configuration files, which takes as long as the rest.
+    let file = std::fs::read_to_string(node.local_host()?.data_dir().join("postgresql.auto.conf"));
+    if !file.is_ok_and(|text| {
+        text.lines().all(|line| line.is_empty() || line.starts_with('#') || line.starts_with("primary_"))
+    }) {
+        rows.extend(session.fetch(include_str!("read_system.sql"), &[]).await.with_context(context)?);
+    }
+    for row in rows {
+        let Json(mut key) = row.try_get(0).with_context(context)?;
+        let Json(mut value) = row.try_get(1).with_context(context)?;
+        match (&mut key, &value) {
+            (Key::Property(role, Property::Password), Value::Text(verifier)) => {
+                snapshot.verifiers.insert(role.clone(), verifier.clone());
+                value = Value::Digest(blake3::hash(verifier.as_bytes()).to_string());
+            }
+            (Key::Setting { name, .. }, Value::Text(text)) => {
+                if let Some(elements) = setting_syntax::elements(name, text) {
+                    value = Value::List(elements);
+                }
+                // Both majors use the newest name of a setting.
+                *name = translated(name, u32::MAX);
+            }
+            _ => {}
+        }
+        if let Some(grantors) = row.try_get(2).with_context(context)? {
+            snapshot.grantors.insert(key.clone(), grantors);
+        }
+        snapshot.state.insert(key, value);
+    }
+    Ok(snapshot)
+}

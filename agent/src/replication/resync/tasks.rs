@@ -1,0 +1,149 @@
+//! The tasks of one database of the subscriber. `resync.sql` decides what is due; this module calls it.
+
+use pgleap_common::statements::ddl::GAP;
+use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, StepError, WithContext};
+use tokio_postgres::types::{FromSqlOwned, ToSql};
+
+/// What the agent has to do for a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Have the publisher drop this slot.
+    DropSlot(String),
+    /// Pass this request for a definition to the publisher.
+    RequestDefinition(String),
+    /// Load its rows, unless that is in progress.
+    Load,
+    Compare,
+    /// Nothing. The text says what is happening.
+    Wait(String),
+    /// Nothing. The text says why the task has failed.
+    Failed(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Task {
+    pub database: String,
+    /// As `schema.table`. Empty for a slot.
+    pub table: String,
+    pub token: String,
+    pub action: Action,
+}
+
+impl Task {
+    /// Whether the table is still to be created or copied.
+    pub fn is_copying(&self) -> bool {
+        !matches!(self.action, Action::Compare | Action::Failed(_))
+    }
+}
+
+pub(super) struct Tasks {
+    pub session: Session,
+    /// Quoted.
+    schema: String,
+    pub database: String,
+    /// For error messages.
+    purpose: &'static str,
+}
+
+impl Tasks {
+    /// `None` if the database has the functions of an older release, or none.
+    pub async fn connect(node: &Node, database: &str, schema: &str) -> Result<Option<Tasks>> {
+        let session = sql::connect(node, database).await?;
+        let is_current = ddl::installed(&session, schema).await? == Installed::Current;
+        Ok(is_current.then(|| Tasks {
+            session,
+            schema: ident(schema),
+            database: database.to_owned(),
+            purpose: "resynchronize tables",
+        }))
+    }
+
+    pub fn for_purpose(self, purpose: &'static str) -> Tasks {
+        Tasks { purpose, ..self }
+    }
+
+    /// Starts the tasks for the tables of these outlines, which the publisher has sent.
+    pub async fn begin(&self, outlines: &str) -> Result<()> {
+        let sql = format!("SELECT {}.resync($1::text::jsonb, true)", self.schema);
+        self.session.execute(&sql, &[&outlines]).await.map(drop).with_context(|| self.context())
+    }
+
+    pub async fn due(&self) -> Result<Vec<Task>> {
+        let sql = format!(
+            "SELECT token, of_table, action, CASE action WHEN 'ask' THEN (argument::jsonb || jsonb_build_object('releases', true))::text \
+             ELSE coalesce(argument, '') END FROM {}.due_tasks()",
+            self.schema
+        );
+        let rows = self.session.query(&sql, &[]).await.with_context(|| self.context())?;
+        let task = |row: &tokio_postgres::Row| {
+            let action = match row.get(2) {
+                "drop" => Action::DropSlot(row.get(3)),
+                "ask" => Action::RequestDefinition(row.get(3)),
+                "load" => Action::Load,
+                "compare" => Action::Compare,
+                "wait" => Action::Wait(row.get(3)),
+                "failed" => Action::Failed(row.get(3)),
+                other => {
+                    return Err(StepError::unspecified(format!(
+                        "{}: unknown action \"{other}\"",
+                        self.context()
+                    )));
+                }
+            };
+            Ok(Task { database: self.database.clone(), table: row.get(1), token: row.get(0), action })
+        };
+        rows.iter().map(task).collect()
+    }
+
+    pub async fn done(&self, task: &Task, differs: bool) -> Result<()> {
+        let sql = format!("SELECT {}.task_done($1, $2)", self.schema);
+        self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.context())
+    }
+
+    pub async fn any(&self) -> Result<bool> {
+        let sql = format!("SELECT FROM {}.tasks() LIMIT 1", self.schema);
+        Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)
+    }
+
+    pub async fn has_gap(&self) -> Result<bool> {
+        let sql = format!("SELECT FROM {}.ddl WHERE outcome <> 'done' AND tag = '{GAP}'", self.schema);
+        Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)
+    }
+
+    pub async fn has_function(&self, name: &str) -> Result<bool> {
+        let name = format!("{}.{name}", self.schema);
+        let row = self.session.query_one("SELECT to_regproc($1) IS NOT NULL", &[&name]).await;
+        Ok(row.with_context(|| self.context())?.get(0))
+    }
+
+    /// The result of a call of one of the operation's functions.
+    pub async fn select<T: FromSqlOwned>(&self, call: &str, arguments: &[&(dyn ToSql + Sync)]) -> Result<T> {
+        let sql = format!("SELECT {}.{call}", self.schema);
+        Ok(self.session.query_one(&sql, arguments).await.with_context(|| self.context())?.get(0))
+    }
+
+    /// Runs a statement in which `{schema}` stands for the operation's schema.
+    pub async fn query(
+        &self,
+        sql: &str,
+        arguments: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<tokio_postgres::Row>> {
+        self.session
+            .query(&sql.replace("{schema}", &self.schema), arguments)
+            .await
+            .with_context(|| self.context())
+    }
+
+    /// Passes JSON to one of the operation's functions.
+    pub async fn pass(&self, function: &str, json: &str) -> Result<()> {
+        let sql = format!("SELECT {}.{function}($1::text::jsonb)", self.schema);
+        self.session.execute(&sql, &[&json]).await.map(drop).with_context(|| self.context())
+    }
+
+    fn context(&self) -> String {
+        format!("could not {} in database \"{}\"", self.purpose, self.database)
+    }
+}

@@ -1,0 +1,370 @@
+//! Records of comparisons in the state directory: the progress of the current one, so that it can be resumed after
+//! an interruption, and the results of the latest ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use pgleap_host::state::records::{self, Record};
+use pgleap_proto::step::ValidatedOutput;
+use pgleap_proto::traffic::Comparison;
+use pgleap_system::error::Result;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::keyed::Segment;
+use super::scope::Scope;
+
+/// Time between two writes of the progress.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Name of the record of a comparison that has not ended.
+const UNFINISHED: &str = "unfinished";
+/// Names of the latest results: of everything, and of a part.
+const RESULTS: [&str; 2] = ["whole", "part"];
+/// Number of differing tables that a status reply names.
+const MAX_NAMED_TABLES: usize = 10;
+
+/// The progress of a comparison. Only tables without a difference count, so that differences are checked
+/// again.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Unfinished {
+    scope: Scope,
+    tables: u64,
+    rows: u64,
+    /// Finished tables, by database.
+    finished: BTreeMap<String, BTreeSet<String>>,
+    /// Tables in progress, by database and name.
+    left: BTreeMap<String, BTreeMap<String, Remaining>>,
+}
+
+/// What is left of a table.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Remaining {
+    segments: Vec<Segment>,
+    /// Rows that are compared already.
+    rows: u64,
+}
+
+impl Record for Unfinished {
+    const DIRECTORY: &'static str = "comparisons";
+}
+
+/// The result of a comparison.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Completed {
+    /// Seconds since 1970.
+    at: u64,
+    tables: u64,
+    rows: u64,
+    differing: u64,
+    scope: String,
+    /// Tables that differed and were not found equal since, by database and name. `None`: an older agent wrote
+    /// the record.
+    #[serde(default)]
+    unresolved: Option<BTreeSet<(String, String)>>,
+}
+
+impl Record for Completed {
+    const DIRECTORY: &'static str = "comparisons";
+}
+
+/// The progress of one comparison, in memory and on the disk.
+#[derive(Debug, Default)]
+pub struct Progress {
+    /// State directory and operation. `None`: only in memory.
+    place: Option<(PathBuf, String)>,
+    /// Whether it was not requested by a user. It then preserves the record of an interrupted comparison.
+    pub is_background: bool,
+    /// Databases with a gap in replication. Differences in their tables of extensions count like any other.
+    pub with_gap: Vec<String>,
+    state: Mutex<(Unfinished, Option<Instant>)>,
+}
+
+impl Progress {
+    /// A comparison that has compared nothing yet.
+    pub fn begin(state_dir: &Path, operation: &str, scope: Scope) -> Progress {
+        Progress::of(state_dir, operation, Unfinished { scope, ..Unfinished::default() })
+    }
+
+    /// The same comparison, of which only the result is recorded.
+    pub fn in_background(self) -> Progress {
+        Progress { is_background: true, ..self }
+    }
+
+    /// The place for the record of the progress.
+    fn resumable(&self) -> Option<&(PathBuf, String)> {
+        self.place.as_ref().filter(|_| !self.is_background)
+    }
+
+    /// Records that the comparison starts. This replaces the record of an interrupted one.
+    pub fn start(&self) -> Result<()> {
+        let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
+        records::save_compact(state_dir, operation, UNFINISHED, &self.lock().0)
+    }
+
+    /// Removes the record of the progress, so that the comparison cannot be resumed.
+    pub fn discard(&self) -> Result<()> {
+        self.resumable().map_or(Ok(()), |(state_dir, operation)| interrupt(state_dir, operation))
+    }
+
+    /// Resumes an interrupted comparison; `None` if there is none.
+    pub fn resume(state_dir: &Path, operation: &str) -> Result<Option<Progress>> {
+        let unfinished = records::load(state_dir, operation, UNFINISHED)?;
+        Ok(unfinished.map(|unfinished| Progress::of(state_dir, operation, unfinished)))
+    }
+
+    fn of(state_dir: &Path, operation: &str, unfinished: Unfinished) -> Progress {
+        let place = Some((state_dir.to_owned(), operation.to_owned()));
+        Progress { place, state: Mutex::new((unfinished, Some(Instant::now()))), ..Progress::default() }
+    }
+
+    /// What the comparison covers.
+    pub fn scope(&self) -> Scope {
+        self.lock().0.scope.clone()
+    }
+
+    /// Numbers of tables and rows that are compared already.
+    pub fn compared(&self) -> (u64, u64) {
+        let state = self.lock();
+        let in_progress: u64 = state.0.left.values().flat_map(BTreeMap::values).map(|left| left.rows).sum();
+        (state.0.tables, state.0.rows + in_progress)
+    }
+
+    /// Names of the finished tables of a database.
+    pub fn finished(&self, database: &str) -> BTreeSet<String> {
+        self.lock().0.finished.get(database).cloned().unwrap_or_default()
+    }
+
+    /// The parts that are left of a table; `None` if it has not started.
+    pub fn left(&self, database: &str, table: &str) -> Option<Vec<Segment>> {
+        Some(self.lock().0.left.get(database)?.get(table)?.segments.clone())
+    }
+
+    /// Records that the segment of a table has no difference. `all` has the segments with which the table
+    /// started.
+    pub fn segment(
+        &self,
+        (database, table): (&str, &str),
+        segment: &Segment,
+        all: &[Segment],
+        rows: u64,
+    ) -> Result<()> {
+        let mut state = self.lock();
+        let tables = state.0.left.entry(database.to_owned()).or_default();
+        let left = tables
+            .entry(table.to_owned())
+            .or_insert_with(|| Remaining { segments: all.to_vec(), ..Remaining::default() });
+        left.segments.retain(|other| other != segment);
+        left.rows += rows;
+        if !left.segments.is_empty() {
+            return self.save(state);
+        }
+        let rows = left.rows;
+        self.finish(state, (database, table), rows)
+    }
+
+    /// Records that a table without segments has no difference.
+    pub fn table(&self, table: (&str, &str), rows: u64) -> Result<()> {
+        self.finish(self.lock(), table, rows)
+    }
+
+    /// Discards the progress of a table, so that a resumed comparison starts it again.
+    pub fn forget(&self, (database, table): (&str, &str)) {
+        if let Some(tables) = self.lock().0.left.get_mut(database) {
+            tables.remove(table);
+        }
+    }
+
+    /// Records the result, and ends the comparison.
+    pub fn end(&self, output: &ValidatedOutput) -> Result<()> {
+        let Some((state_dir, operation)) = &self.place else { return Ok(()) };
+        let Unfinished { scope, finished, .. } = self.lock().0.clone();
+        let is_whole = scope.text().is_empty();
+        // Only a comparison of all its rows clears a table that differed.
+        let is_cleared = |(database, table): &(String, String)| {
+            is_whole
+                || scope.is_without_sample()
+                    && finished.get(database).is_some_and(|equal| equal.contains(table))
+        };
+        let remaining = |name: &str| {
+            let mut earlier = records::load::<Completed>(state_dir, operation, name).ok()??;
+            earlier.unresolved.as_mut()?.retain(|table| !is_cleared(table));
+            Some(earlier)
+        };
+        let [name, other] = [!is_whole, is_whole].map(|is_part| RESULTS[usize::from(is_part)]);
+        let mut unresolved = remaining(name).and_then(|earlier| earlier.unresolved).unwrap_or_default();
+        unresolved.extend(output.differing.iter().map(|one| (one.database.clone(), one.table.clone())));
+        let ended = Completed {
+            at: now(),
+            tables: output.tables,
+            rows: output.rows,
+            differing: output.differing.len() as u64,
+            scope: scope.text(),
+            unresolved: Some(unresolved),
+        };
+        records::save(state_dir, operation, name, &ended)?;
+        if let Some(earlier) = remaining(other) {
+            records::save(state_dir, operation, other, &earlier)?;
+        }
+        self.discard()
+    }
+
+    fn finish(
+        &self,
+        mut state: MutexGuard<'_, (Unfinished, Option<Instant>)>,
+        (database, table): (&str, &str),
+        rows: u64,
+    ) -> Result<()> {
+        state.0.tables += 1;
+        state.0.rows += rows;
+        if let Some(tables) = state.0.left.get_mut(database) {
+            tables.remove(table);
+        }
+        state.0.finished.entry(database.to_owned()).or_default().insert(table.to_owned());
+        self.save(state)
+    }
+
+    fn save(&self, mut state: MutexGuard<'_, (Unfinished, Option<Instant>)>) -> Result<()> {
+        let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
+        if state.1.is_some_and(|at| at.elapsed() < SAVE_INTERVAL) {
+            return Ok(());
+        }
+        state.1 = Some(Instant::now());
+        records::save_compact(state_dir, operation, UNFINISHED, &state.0)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (Unfinished, Option<Instant>)> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a comparison of everything has ended since this time, and none of its differences remains.
+pub fn is_equal_since(state_dir: &Path, operation: &str, since: u64) -> Result<bool> {
+    let whole = records::load::<Completed>(state_dir, operation, RESULTS[0])?;
+    Ok(whole
+        .is_some_and(|whole| whole.at >= since && whole.unresolved.is_some_and(|tables| tables.is_empty())))
+}
+
+/// The latest results of an operation, for its status.
+pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
+    let now = now();
+    let read =
+        RESULTS.iter().filter_map(|name| records::load::<Completed>(state_dir, operation, name).ok()?);
+    let comparison = |Completed { at, tables, rows, differing, scope, unresolved }| Comparison {
+        seconds_ago: now.saturating_sub(at),
+        tables,
+        rows,
+        differing,
+        scope,
+        unresolved: unresolved.as_ref().map(|tables| tables.len() as u64),
+        unresolved_tables: unresolved
+            .iter()
+            .flatten()
+            .take(MAX_NAMED_TABLES)
+            .map(|(database, table)| format!("{database}: {table}"))
+            .collect(),
+    };
+    read.map(comparison).collect()
+}
+
+/// Removes the record of a comparison that has not ended, so that it does not be resumed.
+pub fn interrupt(state_dir: &Path, operation: &str) -> Result<()> {
+    records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
+}
+
+/// Forgets the differing tables of a database whose copy is dropped.
+pub fn forget_database(state_dir: &Path, operation: &str, database: &str) -> Result<()> {
+    for name in RESULTS {
+        if let Some(mut result) = records::load::<Completed>(state_dir, operation, name)? {
+            result.unresolved.iter_mut().for_each(|tables| tables.retain(|(of, _)| of != database));
+            records::save(state_dir, operation, name, &result)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes all records of an operation.
+pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
+    RESULTS.iter().try_for_each(|name| records::remove::<Completed>(state_dir, operation, name))?;
+    interrupt(state_dir, operation)
+}
+
+/// Seconds since 1970.
+pub fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_proto::step::TableDifference;
+
+    use super::*;
+
+    #[test]
+    fn interrupted_comparison_resumes_with_remaining_segments() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = directory.path();
+        assert!(Progress::resume(at, "op-1").unwrap().is_none());
+        let scope = Scope { tables: vec!["a*".into()], sample_percent: 0 };
+        let progress = Progress::begin(at, "op-1", scope.clone());
+        assert!(Progress::resume(at, "op-1").unwrap().is_none(), "it has not started");
+        progress.start().unwrap();
+        // As if the last write were long ago.
+        let write_next = || progress.lock().1 = None;
+        let segments = crate::replication::validate::keyed::segments(&["5".into(), "9".into()]);
+        progress.segment(("d", "large"), &segments[1], &segments, 70).unwrap();
+        progress.segment(("d", "wrong"), &segments[0], &segments, 10).unwrap();
+        progress.forget(("d", "wrong"));
+        write_next();
+        progress.table(("d", "small"), 7).unwrap();
+
+        let again = Progress::resume(at, "op-1").unwrap().unwrap();
+        assert_eq!(again.scope(), scope);
+        assert_eq!(again.finished("d"), BTreeSet::from(["small".into()]));
+        assert_eq!(again.left("d", "large").unwrap(), [segments[0].clone(), segments[2].clone()]);
+        assert_eq!((again.left("d", "wrong"), again.left("other", "large")), (None, None));
+        assert_eq!(again.compared(), (1, 77));
+        again.segment(("d", "large"), &segments[0], &segments, 1).unwrap();
+        again.segment(("d", "large"), &segments[2], &segments, 1).unwrap();
+        assert!(again.finished("d").contains("large"));
+
+        assert!(latest(at, "op-1").is_empty());
+        again.end(&ValidatedOutput { tables: 3, rows: 90, ..Default::default() }).unwrap();
+        assert!(Progress::resume(at, "op-1").unwrap().is_none());
+        let results = latest(at, "op-1");
+        assert_eq!((results.len(), results[0].rows, results[0].scope.as_str()), (1, 90, "tables a*"));
+        forget(at, "op-1").unwrap();
+        assert!(latest(at, "op-1").is_empty());
+    }
+
+    #[test]
+    fn a_differing_table_is_unresolved_until_all_its_rows_are_equal() {
+        let directory = tempfile::tempdir().unwrap();
+        let compare = |tables: &[&str], sample_percent, equal: &[&str], differing: &[&str]| {
+            let scope = Scope { tables: tables.iter().map(|&table| table.into()).collect(), sample_percent };
+            let progress = Progress::begin(directory.path(), "op-1", scope);
+            for table in equal {
+                progress.table(("d", table), 1).unwrap();
+            }
+            let differs = |&table: &&str| TableDifference {
+                database: "d".into(),
+                table: table.into(),
+                ..Default::default()
+            };
+            let differing = differing.iter().map(differs).collect();
+            progress.end(&ValidatedOutput { differing, ..Default::default() }).unwrap();
+            let results = latest(directory.path(), "op-1");
+            results.into_iter().flat_map(|result| result.unresolved_tables).collect::<Vec<_>>()
+        };
+        assert_eq!(compare(&[], 0, &["c"], &["a", "b"]), ["d: a", "d: b"]);
+        assert_eq!(compare(&["a", "c"], 0, &["a"], &["c"]), ["d: b", "d: c"]);
+        assert_eq!(
+            compare(&["a"], 0, &["a"], &[]),
+            ["d: b", "d: c"],
+            "another table says nothing about them"
+        );
+        assert_eq!(compare(&[], 5, &["a", "b", "c"], &[]), ["d: b", "d: c"], "nor does a sample");
+        assert_eq!(compare(&[], 0, &["a"], &[]), [""; 0], "they were dropped");
+    }
+}

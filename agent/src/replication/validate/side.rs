@@ -1,0 +1,201 @@
+//! The two clusters of the comparison behind one narrow interface: a node of this host, or one that another
+//! agent reads.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use pgleap_common::tls::TlsIdentity;
+use pgleap_proto::agent::peer_client::PeerClient;
+use pgleap_proto::agent::{
+    HashRowsReply, HashRowsRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
+};
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Diagnostic, Result, StepError};
+use pgleap_system::peer_client::{self, refused};
+use tokio::time::{Instant, sleep};
+use tokio_postgres::error::SqlState;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::limit::RateLimit;
+use super::{hash, tables};
+
+/// Reads the rows of one cluster.
+#[async_trait]
+pub trait Source: Send + Sync {
+    /// The list of tables.
+    async fn tables(&self, request: TablesRequest) -> Result<TablesReply>;
+    /// Row hashes.
+    async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply>;
+    /// Positions of slots.
+    async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply>;
+}
+
+/// A node of this host.
+pub struct Local;
+
+#[async_trait]
+impl Source for Local {
+    async fn tables(&self, request: TablesRequest) -> Result<TablesReply> {
+        tables::tables(request).await
+    }
+    async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
+        hash::hash_rows(request).await
+    }
+    async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
+        crate::replication::validate::positions::slot_positions(request, None).await
+    }
+}
+
+/// A node of another host, read by that host's agent.
+pub struct Remote {
+    client: PeerClient<Channel>,
+    host: String,
+}
+
+impl Remote {
+    /// Connects to the agent of `host`. A lost connection is opened again automatically.
+    pub async fn connect(address: &str, host: &str, tls: &TlsIdentity) -> Result<Remote> {
+        Ok(Remote { client: peer_client::connect(address, host, tls).await?, host: host.to_owned() })
+    }
+}
+
+#[async_trait]
+impl Source for Remote {
+    async fn tables(&self, request: TablesRequest) -> Result<TablesReply> {
+        let reply = self.client.clone().tables(request).await;
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| peer_error(&self.host, "could not list tables", &status))
+    }
+    async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
+        let reply = self.client.clone().hash_rows(request).await;
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| peer_error(&self.host, "could not hash rows", &status))
+    }
+    async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
+        let reply = self.client.clone().slot_positions(request).await;
+        reply
+            .map(Response::into_inner)
+            .map_err(|status| peer_error(&self.host, "could not read slot positions", &status))
+    }
+}
+
+/// Waits between attempts at the same request, in milliseconds. Reading twice does no harm. So the comparison
+/// survives a lost connection, a restarted agent, or a lock that another session held for a while.
+const RETRY_DELAYS_MS: [u64; 6] = [100, 500, 2_000, 5_000, 10_000, 20_000];
+
+/// One cluster: its node, how to read it, and how fast.
+pub struct Side {
+    /// The node.
+    pub node: Node,
+    source: Box<dyn Source>,
+    limit: Mutex<RateLimit>,
+    start: Instant,
+}
+
+impl Side {
+    /// A cluster to read at no more than this many rows a second; 0 for no limit.
+    pub fn new(node: Node, source: Box<dyn Source>, rows_per_second: u64) -> Side {
+        Side { node, source, limit: Mutex::new(RateLimit::new(rows_per_second)), start: Instant::now() }
+    }
+
+    /// The list of tables.
+    pub async fn tables(&self, database: &str, publication: &str, row_text: u32) -> Result<TablesReply> {
+        let request = TablesRequest {
+            row_text,
+            node: Some(self.node.clone()),
+            database: database.to_owned(),
+            publication: publication.to_owned(),
+        };
+        self.with_retries(|| self.source.tables(request.clone())).await
+    }
+
+    /// Row hashes, within the rate.
+    pub async fn hash_rows(&self, mut request: HashRowsRequest) -> Result<HashRowsReply> {
+        request.node = Some(self.node.clone());
+        loop {
+            let wait = self.limited(|limit, now| limit.wait(now));
+            if wait.is_zero() {
+                break;
+            }
+            sleep(wait).await;
+        }
+        let reply = self.with_retries(|| self.source.hash_rows(request.clone())).await?;
+        // Looking up a key costs about as much as a row of a range, whether the row exists or not. A scan
+        // reads more rows than it returns, but only the returned rows are known.
+        let rows = reply.rows.max(request.keys.len() as u64);
+        self.limited(|limit, now| limit.charge(now, rows));
+        Ok(reply)
+    }
+
+    /// Positions of slots.
+    pub async fn slot_positions(&self, slots: Vec<String>, nudge: bool) -> Result<SlotPositionsReply> {
+        let request = SlotPositionsRequest { node: Some(self.node.clone()), slots, nudge };
+        self.with_retries(|| self.source.slot_positions(request.clone())).await
+    }
+
+    fn limited<T>(&self, f: impl FnOnce(&mut RateLimit, Duration) -> T) -> T {
+        let mut limit = self.limit.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        f(&mut limit, self.start.elapsed())
+    }
+
+    async fn with_retries<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        for pause in RETRY_DELAYS_MS {
+            match call().await {
+                Err(error) if !error.is_permanent() => {
+                    tracing::info!(%error, node = self.node.name, "retrying the read");
+                    sleep(Duration::from_millis(pause)).await;
+                }
+                outcome => return outcome,
+            }
+        }
+        call().await
+    }
+}
+
+/// Converts the error of another host's agent, so that [`StepError::is_permanent`] can classify it.
+fn peer_error(host: &str, context: &str, status: &Status) -> StepError {
+    /// How agents of releases 66cae84 and d7a66c2, which send only a text, report a permanent error.
+    const RELEASED_PERMANENT: [&str; 8] = [
+        "is not there",
+        "has no publication",
+        "more than one reply holds",
+        "invalid memory alloc",
+        "(SQLSTATE 0A",
+        "(SQLSTATE 22",
+        "(SQLSTATE 42",
+        "(SQLSTATE 54",
+    ];
+    let error = refused(host, context, status);
+    let released = Diagnostic::from_status(status).is_none();
+    if status.code() == tonic::Code::PermissionDenied {
+        error.with_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE)
+    } else if released && RELEASED_PERMANENT.iter().any(|text| status.message().contains(text)) {
+        error.with_sqlstate(&SqlState::FEATURE_NOT_SUPPORTED)
+    } else {
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transient_errors_are_retried() {
+        let retried = |status: Status| !peer_error("db2", "could not hash rows", &status).is_permanent();
+        let with = |state: SqlState| {
+            let error = StepError::unspecified("Tabelle is not there").with_sqlstate(&state);
+            error.into_status(tonic::Code::FailedPrecondition)
+        };
+        assert!(!retried(with(SqlState::UNDEFINED_FUNCTION)));
+        assert!(retried(with(SqlState::LOCK_NOT_AVAILABLE)));
+        assert!(!retried(Status::permission_denied("")));
+        assert!(retried(Status::unavailable("transport error")));
+        assert!(!retried(Status::failed_precondition("no such function (SQLSTATE 42883)")));
+        assert!(retried(Status::failed_precondition("lock timeout (SQLSTATE 55P03)")));
+    }
+}

@@ -1,0 +1,104 @@
+//! Makes the server load its client authentication file, and waits until the new rules certainly apply.
+
+use std::time::Duration;
+
+use futures::future::{try_join, try_join_all};
+use pgleap_postgres::sql::Session;
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
+
+/// A postmaster that does not react within this time is stuck.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) const LOADED: &str = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint";
+const RELOAD: &str = "SELECT pg_reload_conf()";
+const HBA_ERRORS: &str = "SELECT 'line ' || line_number || ': ' || error FROM pg_hba_file_rules \
+    WHERE error IS NOT NULL AND type IS NULL ORDER BY line_number";
+
+/// Prepares the statements of [`reload`].
+pub(super) async fn ready(session: &Session) -> Result<()> {
+    let all = [LOADED, RELOAD, HBA_ERRORS].map(|sql| session.ready(sql));
+    try_join_all(all).await.map(drop).with_context(|| "could not prepare to reload the configuration")
+}
+
+/// When the session's server last read its configuration, in microseconds since 1970. On a reload, one
+/// handler of the single-threaded postmaster reads postgresql.conf, signals the children, and then reads the
+/// rules for clients. An existing session learns of the reload by the signal, and a new session knows the
+/// time from its start.
+pub(super) async fn load_time_us(session: &Session) -> Result<i64> {
+    Ok(session
+        .fetch_one(LOADED, &[])
+        .await
+        .with_context(|| "could not read the configuration load time")?
+        .get(0))
+}
+
+/// Makes the server read its files again. Waits until the new rules apply to every connection that the server
+/// accepts from now on.
+pub(super) async fn reload(session: &Session) -> Result<()> {
+    // Another reload may be in progress. It signals the children before it reads the rules. So if it
+    // read the rules before the file changed, `before` already includes its time.
+    ready(session).await?;
+    let (before, ()) = try_join(load_time_us(session), signal_reload(session)).await?;
+    let wait = Wait::quick(RELOAD_TIMEOUT);
+    while load_time_us(session).await? <= before {
+        if !wait.again().await {
+            let evidence = errors(session).await?;
+            let error = StepError::new(
+                Code::FenceIneffective,
+                format!(
+                    "the server did not reload its configuration within {} seconds",
+                    RELOAD_TIMEOUT.as_secs()
+                ),
+            );
+            return Err(match evidence.first() {
+                Some(first) => error.with_detail(format!("The configuration contains an error: {first}.")),
+                None => error.with_hint("Check the server log."),
+            }
+            .with_evidence(evidence));
+        }
+    }
+    Ok(())
+}
+
+/// Signals the postmaster, and does not wait for it. The new rules apply to every connection that a client
+/// starts afterwards, since the postmaster checks for signals before each one that it accepts (postmaster.c,
+/// `ServerLoop`). A connection that is already queued may still get the old rules. Fails if the file has an
+/// error; the server then keeps the old rules.
+pub(super) async fn signal_reload(session: &Session) -> Result<()> {
+    // Prepared statements go out together, and run in this order.
+    ready(session).await?;
+    let context = || "could not signal the server to reload its configuration";
+    let signal = async { session.fetch(RELOAD, &[]).await.with_context(context) };
+    let (errors, _) = try_join(hba_errors(session), signal).await?;
+    match errors.first() {
+        None => Ok(()),
+        Some(first) => Err(StepError::new(
+            Code::FenceIneffective,
+            format!("the server rejected its client authentication file: {first}"),
+        )
+        .with_detail("The previous rules remain active.")
+        .with_evidence(errors)),
+    }
+}
+
+/// Errors in the configuration files, including the rules for clients.
+pub async fn errors(session: &Session) -> Result<Vec<String>> {
+    let sql = "SELECT sourcefile || ' line ' || sourceline || ': ' || error FROM pg_file_settings \
+               WHERE error IS NOT NULL AND error <> 'setting could not be applied' ORDER BY seqno";
+    let rows =
+        session.query(sql, &[]).await.with_context(|| "could not check the configuration for errors")?;
+    let mut errors: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+    errors.extend(hba_errors(session).await?);
+    Ok(errors)
+}
+
+/// Lines of the present file for which the server would refuse the whole file. A line that merely can never
+/// match (`hostssl` without SSL) also has an error. The server does parse such a line, so it has a type.
+pub(super) async fn hba_errors(session: &Session) -> Result<Vec<String>> {
+    let rows = session
+        .fetch(HBA_ERRORS, &[])
+        .await
+        .with_context(|| "could not check the client authentication file for errors")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}

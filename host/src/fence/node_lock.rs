@@ -1,0 +1,48 @@
+//! Has one lock for each node. A task has to hold it to open a node, to fence it, or to advance its slots. It
+//! keeps a switchover and the work between switchovers apart.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Code, Result, StepError};
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+
+type Lock = Arc<tokio::sync::Mutex<()>>;
+
+static LOCKS: LazyLock<Mutex<HashMap<String, Lock>>> = LazyLock::new(Mutex::default);
+static MIGRATION_LOCKS: LazyLock<Mutex<HashMap<String, Arc<RwLock<()>>>>> = LazyLock::new(Mutex::default);
+
+/// Waits until no other task holds the node's lock.
+pub async fn hold(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(node.data_dir.clone()).await
+}
+
+/// A second lock, for repositioning the node's subscriptions. That waits for another host, which a fence must not.
+pub async fn hold_subscriptions(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(format!("subscriptions of {}", node.data_dir)).await
+}
+
+/// For a whole switchover attempt. Waits for a migration of the node's functions that is in progress.
+pub async fn exclude_migrations(node: &Node) -> OwnedRwLockReadGuard<()> {
+    migration_lock(node).read_owned().await
+}
+
+/// For one transaction of a migration, before [`hold`]. It does not wait, because the next attempt would queue behind it.
+pub fn exclude_switchovers(node: &Node) -> Result<OwnedRwLockWriteGuard<()>> {
+    let held = migration_lock(node).try_write_owned();
+    held.map_err(|_| StepError::new(Code::MigrationDelayed, "the migration is waiting for a switchover"))
+}
+
+fn migration_lock(node: &Node) -> Arc<RwLock<()>> {
+    let mut locks = MIGRATION_LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.entry(node.data_dir.clone()).or_default().clone()
+}
+
+async fn acquire(key: String) -> OwnedMutexGuard<()> {
+    let lock = {
+        let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.entry(key).or_default().clone()
+    };
+    lock.lock_owned().await
+}

@@ -1,0 +1,97 @@
+//! When and where each task runs. `docs/design/tasks.md` says what it does.
+
+use std::time::Duration;
+
+use pgleap_system::error::Code;
+
+use super::Role::{self, EarlyPublisher, EarlySubscriber, Publisher, Standby, Subscriber};
+
+/// The rules by which the driver runs a task.
+#[derive(Debug)]
+pub struct Spec {
+    pub(super) name: &'static str,
+    /// From the end of a round to the start of the next.
+    pub(super) period: Duration,
+    /// Empty: any role.
+    pub(super) roles: &'static [Role],
+    /// No round starts while clients wait for the node.
+    pub(super) avoids_pause: bool,
+    /// The first round comes after one period.
+    pub(super) starts_late: bool,
+    /// A round takes as long as the data requires, so it never counts as stuck.
+    pub(super) is_long: bool,
+    /// The operation works without it, so a failure needs no attention.
+    pub(super) is_optional: bool,
+    pub(super) code: Code,
+}
+
+pub(super) const fn every(name: &'static str, period_ms: u64, roles: &'static [Role]) -> Spec {
+    Spec {
+        name,
+        period: Duration::from_millis(period_ms),
+        roles,
+        avoids_pause: false,
+        starts_late: false,
+        is_long: false,
+        is_optional: false,
+        code: Code::TaskFailing,
+    }
+}
+
+const fn outside_pause(name: &'static str, period_ms: u64, roles: &'static [Role]) -> Spec {
+    Spec { avoids_pause: true, ..every(name, period_ms, roles) }
+}
+
+const ANY: &[Role] = &[];
+const NODES: &[Role] = &[Publisher, Subscriber, Standby];
+const PRIMARIES: &[Role] = &[Publisher, Subscriber];
+const SUBSCRIBERS: &[Role] = &[EarlySubscriber, Subscriber];
+/// On a publisher, these tasks forget what they found while it subscribed.
+const REPORTERS: &[Role] = &[EarlySubscriber, Subscriber, Publisher];
+const ALL_PRIMARIES: &[Role] = &[EarlyPublisher, EarlySubscriber, Publisher, Subscriber];
+const HANDOVER: Code = Code::HandoverDelayed;
+
+// For the host.
+pub const RECORDS: Spec = every("records", 250, ANY);
+pub const NODE_RECORDS: Spec = every("node-records", 500, ANY);
+pub const RESTART_PAUSES: Spec = every("restart-pauses", 500, ANY);
+pub const START_SERVERS: Spec = Spec { is_long: true, ..every("start-servers", 5_000, ANY) };
+
+// For each record of their own kind.
+pub const WAL_GUARD: Spec = every("wal-guard", 500, ANY);
+pub const TRAILING_SLOTS: Spec =
+    Spec { starts_late: true, is_optional: true, ..every("trailing-slots", 5_000, ANY) };
+pub const CONTINUITY: Spec = Spec { is_long: true, ..every("continuity", 500, ANY) };
+pub const EARLY_GUARD: Spec = every("early-guard", 250, ANY);
+pub const REWIND_ACCESS: Spec = every("rewind-access", 2_000, ANY);
+pub const FILES: Spec = every("files", 2_000, ANY);
+pub const BALANCER: Spec = every("balancer", 250, ANY);
+pub const MEMBER_POOLER: Spec = every("member-pooler", 500, ANY);
+pub const WRITE_OWNER: Spec = every("write-owner", 1_000, ANY);
+pub const APPLY_RATE: Spec = every("apply-rate", 0, ANY);
+pub const STREAMS: Spec = Spec { is_long: true, ..every("streams", 0, ANY) };
+
+// For each node, by its role.
+pub const SAMPLE: Spec = every("sample", 500, NODES);
+pub const RESUME_JOBS: Spec = Spec { code: HANDOVER, ..outside_pause("resume-jobs", 5_000, NODES) };
+pub const HEARTBEAT: Spec = every("heartbeat", 250, PRIMARIES);
+pub const MIGRATION: Spec =
+    Spec { code: Code::MigrationDelayed, is_optional: true, ..outside_pause("migration", 10_000, PRIMARIES) };
+pub const DDL_UPKEEP: Spec = Spec { is_long: true, ..outside_pause("ddl-upkeep", 10_000, ALL_PRIMARIES) };
+pub const LIST_DDL: Spec = every("list-ddl", 3_000, REPORTERS);
+pub const GLOBALS: Spec = outside_pause("globals", 1_000, REPORTERS);
+pub const DEFERRED_DDL: Spec = Spec { is_long: true, ..every("deferred-ddl", 500, SUBSCRIBERS) };
+pub const COUNTERS: Spec =
+    Spec { code: HANDOVER, is_long: true, ..outside_pause("counters", 10_000, SUBSCRIBERS) };
+pub const RESYNC: Spec = Spec { is_long: true, ..outside_pause("resync", 500, SUBSCRIBERS) };
+pub const COMPARE: Spec = Spec { is_long: true, ..outside_pause("compare", 1_000, &[Subscriber]) };
+pub const GAPS: Spec = Spec { is_long: true, ..every("gaps", 2_000, &[Subscriber]) };
+pub const ADVANCE_SLOTS: Spec = outside_pause("advance-slots", 5_000, &[Subscriber]);
+pub const RECREATE_SLOTS: Spec =
+    Spec { starts_late: true, ..outside_pause("recreate-slots", 5_000, &[Subscriber]) };
+pub const CONSUMERS: Spec =
+    Spec { code: HANDOVER, starts_late: true, ..outside_pause("consumers", 10_000, &[Subscriber]) };
+pub const UNREPLICATED_DATA: Spec = Spec { name: "unreplicated-data", is_long: true, ..CONSUMERS };
+pub const GUARD: Spec = every("guard", 250, &[Standby]);
+pub const STALE_SLOTS: Spec = every("stale-slots", 1_000, &[Standby]);
+pub const SCHEMA_COPIES: Spec = every("schema-copies", 2_000, &[Standby]);

@@ -1,0 +1,102 @@
+//! What pg_upgrade's own check would reject only after the new nodes have been seeded, and indexes that some minor
+//! versions damage. There is one query for each; the coordinator knows between which versions it matters.
+
+use pgleap_proto::agent::Refusal;
+use pgleap_system::error::Result;
+
+use super::database::names;
+use crate::sql::Session;
+
+struct Query {
+    name: &'static str,
+    /// The query applies only to servers older than this major version.
+    below: u32,
+    sql: &'static str,
+}
+
+/// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
+const QUERIES: [Query; 12] = [
+Query { name: "oid-tables", below: 12, sql: "SELECT oid::regclass::text FROM pg_class WHERE relhasoids AND oid >= 16384 AND relpersistence <> 't' ORDER BY 1" },
+Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+              JOIN pg_class c ON c.oid = attrelid WHERE typname IN ('cube', '_cube', 'earth') AND relkind = 'r' ORDER BY 1" },
+    Query {
+        name: "gin-indexes",
+        below: 19,
+        sql: "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam WHERE m.amname = 'gin' AND c.relkind = 'i'
+              AND c.relpersistence = 'p' ORDER BY 1",
+    },
+    Query {
+        name: "bpchar-indexes",
+        below: 19,
+        sql: "SELECT DISTINCT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam JOIN pg_attribute a ON a.attrelid = c.oid
+              WHERE m.amname = 'btree' AND c.relkind = 'i' AND a.atttypid = 'bpchar'::regtype AND a.atttypmod < 0 ORDER BY 1",
+    },
+    Query {
+        name: "trigram-indexes",
+        below: 19,
+        sql: "SELECT DISTINCT i.indexrelid::regclass::text FROM pg_index i JOIN pg_opclass o ON o.oid = ANY (i.indclass)
+              WHERE o.opcname = 'gist_trgm_ops' ORDER BY 1",
+    },
+    Query {
+        name: "names",
+        below: 19,
+        sql: r"SELECT what || ' ' || to_json(name)::text FROM (
+                 SELECT 'database', datname::text FROM pg_database UNION ALL SELECT 'role', rolname::text FROM pg_roles
+                 UNION ALL SELECT 'tablespace', spcname::text FROM pg_tablespace) AS named(what, name)
+               WHERE name ~ '[\n\r]' AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
+    },
+    Query {
+        name: "encodings",
+        below: 19,
+        sql: "SELECT 'database ' || datname FROM pg_database WHERE pg_encoding_to_char(encoding) = 'MULE_INTERNAL'
+              AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
+    },
+    Query {
+        name: "inet-indexes",
+        below: 19,
+        sql: "SELECT DISTINCT i.indexrelid::regclass::text FROM pg_index i JOIN pg_opclass o ON o.oid = ANY (i.indclass)
+              WHERE o.opcname IN ('gist_inet_ops', 'gist_cidr_ops') AND o.opcdefault ORDER BY 1",
+    },
+    Query {
+        name: "not-null",
+        below: 18,
+        sql: "SELECT DISTINCT format('%s.%I', c.attrelid::regclass, c.attname) FROM pg_inherits i
+              JOIN pg_attribute c ON c.attrelid = i.inhrelid JOIN pg_attribute p ON p.attrelid = i.inhparent AND p.attname = c.attname
+              WHERE p.attnum > 0 AND p.attnotnull AND NOT c.attnotnull ORDER BY 1",
+    },
+    Query {
+        name: "conversions",
+        below: 14,
+        sql: "SELECT format('%I.%I', n.nspname, c.conname) FROM pg_conversion c JOIN pg_namespace n ON n.oid = c.connamespace
+              WHERE c.oid >= 16384 ORDER BY 1",
+    },
+    Query {
+        name: "postfix-operators",
+        below: 14,
+        sql: "SELECT o.oid::regoperator::text FROM pg_operator o WHERE o.oprright = 0 AND o.oid >= 16384 ORDER BY 1",
+    },
+    Query {
+        name: "polymorphic-functions",
+        below: 14,
+        sql: "WITH changed AS (SELECT unnest(ARRAY['array_append(anyarray,anyelement)', 'array_cat(anyarray,anyarray)',
+                'array_prepend(anyelement,anyarray)', 'array_remove(anyarray,anyelement)', 'array_replace(anyarray,anyelement,anyelement)',
+                'array_position(anyarray,anyelement)', 'array_position(anyarray,anyelement,integer)', 'array_positions(anyarray,anyelement)',
+                'width_bucket(anyelement,anyarray)']::regprocedure[]) AS function)
+              SELECT 'aggregate ' || a.aggfnoid::oid::regprocedure::text FROM pg_aggregate a JOIN changed ON function IN (a.aggtransfn, a.aggfinalfn)
+              WHERE a.aggfnoid::oid >= 16384 AND a.aggtranstype IN ('anyarray'::regtype, 'anyelement'::regtype)
+              UNION SELECT 'operator ' || o.oid::regoperator::text FROM pg_operator o JOIN changed ON function = o.oprcode
+              WHERE o.oid >= 16384 AND o.oprleft IN ('anyarray'::regtype, 'anyelement'::regtype) ORDER BY 1",
+    },
+];
+
+/// Runs all queries that apply to this major version, in one database. Returns those that found something.
+pub(super) async fn find(session: &Session, major: u32) -> Result<Vec<Refusal>> {
+    let mut refusals = Vec::new();
+    for question in QUERIES.iter().filter(|question| major < question.below) {
+        let items = names(session, question.sql).await?;
+        if !items.is_empty() {
+            refusals.push(Refusal { question: question.name.to_owned(), items });
+        }
+    }
+    Ok(refusals)
+}

@@ -1,0 +1,29 @@
+//! A PostgreSQL [`Server`], and what pgleap does with it by SQL.
+
+pub mod as_owner;
+pub mod collations;
+pub mod counters;
+pub mod ddl;
+pub mod extensions;
+pub mod facts;
+pub mod hazards;
+pub mod identities;
+pub mod labels;
+pub mod large_objects;
+pub mod lease;
+pub mod neighbors;
+pub mod pgoutput;
+pub mod relations;
+mod server;
+pub mod setting_syntax;
+pub mod shared;
+pub mod slots;
+pub mod sql;
+pub mod subscription_owner;
+pub mod subscriptions;
+pub mod unlogged;
+pub mod unlogged_sequences;
+pub mod upstream;
+pub mod wire;
+
+pub use server::{LocalHost, Server, ServerId};

@@ -1,0 +1,104 @@
+//! A server is reached by SQL. Its files and programs are available only if it runs on this host.
+
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Result, StepError};
+use pgleap_system::program::Program;
+
+use crate::sql::{self, Session};
+
+/// Distinguishes the servers that one process works with.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServerId(pub String);
+
+/// One PostgreSQL server.
+#[async_trait]
+pub trait Server: Sync {
+    /// It stays the same when the server restarts.
+    fn id(&self) -> ServerId;
+
+    /// Connects to one database, with an empty `search_path`.
+    async fn connect(&self, database: &str) -> Result<Session>;
+
+    /// Fails for a server that only SQL can reach.
+    fn local_host(&self) -> Result<LocalHost<'_>> {
+        Err(StepError::unspecified(format!(
+            "the files of the server at {} are not on this host",
+            self.id().0
+        )))
+    }
+}
+
+#[async_trait]
+impl Server for Node {
+    fn id(&self) -> ServerId {
+        ServerId(self.data_dir.clone())
+    }
+
+    async fn connect(&self, database: &str) -> Result<Session> {
+        sql::connect(self, database).await
+    }
+
+    fn local_host(&self) -> Result<LocalHost<'_>> {
+        Ok(LocalHost(self))
+    }
+}
+
+/// The files, socket and programs of a server on this host.
+#[derive(Debug, Clone, Copy)]
+pub struct LocalHost<'a>(&'a Node);
+
+impl<'a> LocalHost<'a> {
+    /// For work that exists only for local servers, such as `pg_upgrade`. Other code calls [`Server::local_host`].
+    pub fn of(node: &'a Node) -> LocalHost<'a> {
+        LocalHost(node)
+    }
+
+    /// The data directory.
+    pub fn data_dir(self) -> &'a Path {
+        Path::new(&self.0.data_dir)
+    }
+
+    /// The directory of the WAL. It may be a link to another file system.
+    pub fn wal_dir(self) -> PathBuf {
+        self.data_dir().join("pg_wal")
+    }
+
+    pub(crate) fn socket_dir(self) -> &'a Path {
+        Path::new(&self.0.socket_dir)
+    }
+
+    /// The port to connect to. A stopped node that exchanges its port has 0, because the other server may use either.
+    pub fn port(self) -> u32 {
+        let running = || {
+            let directory = std::fs::canonicalize(&self.0.data_dir).ok()?;
+            let text = std::fs::read_to_string(directory.join("postmaster.pid")).ok()?;
+            let [pid, _, _, port, ..] = Vec::from_iter(text.lines())[..] else { return None };
+            std::fs::read_link(format!("/proc/{pid}/cwd"))
+                .ok()
+                .filter(|cwd| *cwd == directory)
+                .and(port.parse().ok())
+        };
+        if self.0.swaps_port { running().unwrap_or(0) } else { self.0.port }
+    }
+
+    /// A program of the node's binaries, with the node's environment.
+    pub fn program(self, name: &str) -> Program {
+        let mut program = Program::new(Path::new(&self.0.bin_dir).join(name));
+        program.ordered = true;
+        program.env.extend(self.0.environment.iter().map(|(k, v)| (k.clone(), v.clone())));
+        program
+    }
+
+    /// Dumps a database in the custom format, without its subscriptions.
+    pub fn pg_dump(self, database: &str) -> Program {
+        self.program("pg_dump")
+            .args(["--format=custom", "--no-subscriptions", "--quote-all-identifiers"])
+            .args(["-h", &self.0.socket_dir, "-p", &self.port().to_string(), "-U", &self.0.superuser])
+            // As an argument, a name could be a connection string. The owner controls the database's settings.
+            .env("PGDATABASE", database)
+            .env("PGOPTIONS", "-c standard_conforming_strings=on -c role=none")
+    }
+}

@@ -1,0 +1,278 @@
+//! SQL over the node's own unix socket, as its superuser. No credentials leave the host, because none are
+//! needed.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::ops::Deref;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use pgleap_common::pg_version::{Feature, PgVersion};
+
+use crate::Server;
+pub use pgleap_common::quote::{ident, literal};
+use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
+use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, Config, NoTls, Row, Socket, Statement};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
+use pgleap_system::wait::Wait;
+
+/// Longest wait for a connection. The socket is local, so this limit matters only for a hung server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a starting server may take until it accepts a connection. After that, the server's last refusal
+/// becomes the error.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a dropped connection may take to close properly. After that it is aborted, for example if it
+/// still waits for a result.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Terminates these processes. Prepare the statement first: see [`Session::fetch`].
+pub const TERMINATE: &str = "SELECT pg_terminate_backend(pid) FROM unnest($1::int[]) AS t(pid)";
+
+/// All settings that change how values are printed and read.
+pub const PRINTED_ALIKE: &str = "SET DateStyle = 'ISO, YMD'; SET IntervalStyle = 'postgres'; SET TimeZone = 'UTC'; \
+    SET extra_float_digits = 3; SET bytea_output = 'hex'; SET lc_monetary = 'C'; SET xmloption = 'content'";
+
+/// A connection. When it is dropped, it closes properly, so that the server does not log a lost client.
+pub struct Session {
+    // Rust drops the fields in this order. Without its client the driver terminates, and only then does
+    // its time limit begin.
+    client: Client,
+    _closed: DropGuard,
+    prepared: Mutex<HashMap<String, Statement>>,
+    version: PgVersion,
+}
+
+impl Session {
+    /// Opens a connection. The caller has to make its `search_path` safe.
+    pub async fn open(
+        config: &Config,
+        tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
+    ) -> Result<Session, tokio_postgres::Error> {
+        let (client, connection) = config.connect(tls).await?;
+        let version =
+            connection.parameter("server_version").and_then(PgVersion::parse).unwrap_or(PgVersion(0));
+        let closed = CancellationToken::new();
+        tokio::spawn(drive(connection, closed.clone()));
+        Ok(Session { client, _closed: closed.drop_guard(), prepared: Mutex::default(), version })
+    }
+
+    /// The server's major version.
+    pub fn version(&self) -> PgVersion {
+        self.version
+    }
+
+    /// See [`PgVersion::sql`].
+    pub fn expand(&self, template: &'static str) -> String {
+        self.version.sql(template)
+    }
+
+    /// Prepares a statement, once in this session.
+    pub async fn ready(&self, sql: &str) -> std::result::Result<Statement, tokio_postgres::Error> {
+        let known = self.prepared.lock().unwrap_or_else(PoisonError::into_inner).get(sql).cloned();
+        if let Some(statement) = known {
+            return Ok(statement);
+        }
+        let statement = self.client.prepare(sql).await?;
+        self.prepared
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(sql.to_owned(), statement.clone());
+        Ok(statement)
+    }
+
+    /// Call this when a user's code has run in the session. It can replace prepared statements with its own.
+    pub fn forget_prepared(&self) {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// As `query`, but prepares the statement only once in this session. Use it for statements that run
+    /// often, or while clients wait. Use it for catalogs only, since a plan may be outdated after a change of
+    /// a user's table.
+    pub async fn fetch(
+        &self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
+        self.client.query(&self.ready(sql).await?, parameters).await
+    }
+
+    /// As [`Session::fetch`], for exactly one row.
+    pub async fn fetch_one(
+        &self,
+        sql: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> std::result::Result<Row, tokio_postgres::Error> {
+        self.client.query_one(&self.ready(sql).await?, parameters).await
+    }
+}
+
+impl Deref for Session {
+    type Target = Client;
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// After this statement, the session reads only ordinary tables of users. Otherwise a user could replace a
+/// table by a view after the check and before the read, and the superuser would call the view's functions (as
+/// with pg_dump, CVE-2024-7348). Minor versions from before August 2024 do not have this setting.
+pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false) FROM pg_catalog.pg_settings \
+    WHERE name = 'restrict_nonsystem_relation_kind'";
+
+/// Connects to one database of the node. Empties `search_path`, so that nothing in a user's schema can
+/// replace a catalog function. Names in statements must be qualified or come from `pg_catalog`.
+pub async fn connect(node: &Node, database: &str) -> Result<Session> {
+    let host = node.local_host()?;
+    let port = host.port();
+    let context = || {
+        format!(
+            "could not connect to database \"{database}\" of node {} (port {}, socket directory \"{}\")",
+            node.name,
+            port,
+            host.socket_dir().display()
+        )
+    };
+    let port = u16::try_from(port).with_context(context).with_code(Code::ConnectionFailed)?;
+    let mut config = Config::new();
+    config
+        .host_path(host.socket_dir())
+        .port(port)
+        .user(&node.superuser)
+        .dbname(database)
+        .application_name("pgleap")
+        .connect_timeout(CONNECT_TIMEOUT);
+    let session = Session::open(&config, NoTls).await.map_err(|cause| {
+        let error = StepError::from_error(&cause).context(context());
+        if is_absent(&cause) {
+            error
+                .with_code(Code::ServerDown)
+                .with_detail("The server is not running.")
+                .with_hint("Start the server, then retry.")
+        } else if error.has_sqlstate(&tokio_postgres::error::SqlState::UNDEFINED_DATABASE) {
+            error.with_code(Code::ConnectionFailed).with_hint(
+                "If it was dropped, or lost in a failover, run \"pgleap database exclude\" for it, then retry.",
+            )
+        } else {
+            error.with_code(Code::ConnectionFailed)
+        }
+    })?;
+    let later = later_timeouts(session.version());
+    session.batch_execute(
+            // Overrides defaults of the role or the database.
+            // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
+            // the planner, and compiling them takes longer than running them.
+            // Synchronous standbys may not exist yet, or no longer, while a step runs or is undone.
+            &format!("SET ROLE NONE; SET standard_conforming_strings = on; \
+             SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
+             SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
+             SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
+             SET synchronous_commit = local; {later}"),
+        )
+        .await
+        .with_context(context)
+        .with_code(Code::ConnectionFailed)?;
+    Ok(session)
+}
+
+/// Disables the timeouts that not every major version has. Looking them up in `pg_settings` would take a good
+/// part of the time of a login.
+fn later_timeouts(version: PgVersion) -> String {
+    let all = [
+        (Feature::IdleSessionTimeout, "SET idle_session_timeout = 0;"),
+        (Feature::TransactionTimeout, "SET transaction_timeout = 0;"),
+    ];
+    all.into_iter().filter(|(feature, _)| version.has(*feature)).map(|(_, statement)| statement).collect()
+}
+
+/// Whether the socket is missing or has no listener.
+fn is_absent(error: &tokio_postgres::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    cause.is_some_and(|cause| matches!(cause.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+}
+
+/// Drives the connection until it ends. After the session was dropped, only for a limited time.
+async fn drive<C: Future<Output = std::result::Result<(), tokio_postgres::Error>>>(
+    connection: C,
+    closed: CancellationToken,
+) {
+    tokio::pin!(connection);
+    let ended = tokio::select! {
+        ended = &mut connection => ended,
+        () = closed.cancelled() => tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(())),
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "connection closed");
+    }
+}
+
+/// Connects to a database that nearly every server has: `postgres`, or else `template1`.
+pub async fn connect_any(node: &Node) -> Result<Session> {
+    match connect(node, "postgres").await {
+        Ok(session) => Ok(session),
+        Err(error) => connect(node, "template1").await.map_err(|_| error),
+    }
+}
+
+/// As [`connect_any`], for a server whose postmaster runs but may not accept connections yet. An agent that
+/// was killed while it started a server leaves it in this state. Retries for a minute.
+pub async fn connect_running(node: &Node) -> Result<Session> {
+    let wait = Wait::of(STARTUP_TIMEOUT);
+    loop {
+        match connect_any(node).await {
+            Err(_) if wait.again().await => {}
+            other => return other,
+        }
+    }
+}
+
+/// Whether the server is in recovery: a standby, or not promoted yet.
+pub async fn in_recovery(session: &Session) -> Result<bool> {
+    let row = session.fetch_one("SELECT pg_is_in_recovery()", &[]).await;
+    Ok(row.with_context(|| "could not check whether the server is in recovery")?.get(0))
+}
+
+/// Returns those of the databases that exist and accept connections, in the given order.
+pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> {
+    let session = connect_any(node).await?;
+    let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname::text = ANY ($1)";
+    let rows = session.query(sql, &[&databases]).await.with_context(|| "could not list databases")?;
+    let existing: std::collections::HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
+    Ok(databases.iter().filter(|name| existing.contains(*name)).cloned().collect())
+}
+
+/// As [`existing`], and the other databases that have a schema with this prefix: pending ones, copies and restored dumps.
+pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Result<Vec<String>> {
+    let (mut found, context) = (existing(node, databases).await?, || "could not list databases");
+    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname::text <> ALL ($1)";
+    for row in connect_any(node).await?.query(others, &[&databases]).await.with_context(context)? {
+        let session = match connect(node, row.get(0)).await {
+            Err(_) if existing(node, &[row.get(0)]).await?.is_empty() => continue,
+            // pg_hba.conf rejects the agent, and the operation could not end because of a database that it does not replicate.
+            Err(error) if error.sqlstate.starts_with("28") => {
+                tracing::warn!(reason = %error, "a database may still contain pgleap's objects");
+                continue;
+            }
+            session => session?,
+        };
+        let schemas =
+            session.execute("SELECT FROM pg_namespace WHERE starts_with(nspname, $1)", &[&prefix]).await;
+        found.extend((schemas.with_context(context)? > 0).then(|| row.get(0)));
+    }
+    Ok(found)
+}
+
+/// Reads a `pg_lsn` column, which the query must select as text (`lsn::text`). NULL becomes [`Lsn::INVALID`].
+pub fn lsn(row: &Row, column: &str) -> Result<Lsn> {
+    let context = || format!("could not read column \"{column}\"");
+    let text: Option<&str> = row.try_get(column).with_context(context)?;
+    text.map_or(Ok(Lsn::INVALID), |t| {
+        t.parse().map_err(|error| StepError::unspecified(format!("{}: {error}", context())))
+    })
+}

@@ -1,0 +1,199 @@
+//! Queries a server on another host with the node's own `psql`. So libpq's password file, TLS and authentication
+//! are exactly those that replication will use.
+
+use pgleap_common::quote::conninfo;
+use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::program::Program;
+use serde::de::DeserializeOwned;
+
+use crate::Server;
+
+/// What a server reports about itself over the replication protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The same for a primary and all its physical standbys.
+    pub system_identifier: u64,
+    /// Current timeline.
+    pub timeline: u32,
+    /// The flushed position on a primary. On a standby, the position that it has received and flushed
+    /// (`GetStandbyFlushRecPtr`, walsender.c), which is what its own standbys will get.
+    pub lsn: Lsn,
+    /// For example 150018.
+    pub version_num: u32,
+}
+
+/// Runs `IDENTIFY_SYSTEM` on a physical replication connection. This needs exactly the privilege that a
+/// standby's WAL receiver needs, and no database.
+pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
+    let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
+    let psql = node.local_host()?.program("psql").args(["-XAtqw", "-F", "|", "-d", &target]);
+    let psql = psql.args(["-c", "IDENTIFY_SYSTEM", "-c", "SHOW server_version_num"]);
+    let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
+    parse_identity(&printed.stdout).ok_or_else(|| {
+        StepError::new(
+            Code::NotPostgres,
+            format!("unexpected response to IDENTIFY_SYSTEM from {}", place(upstream)),
+        )
+        .with_evidence(printed.stdout.lines())
+    })
+}
+
+/// The server's values of these settings, in the order of the names. Uses the same kind of connection.
+pub async fn settings(node: &Node, upstream: &Conninfo, names: &[&str]) -> Result<Vec<String>> {
+    let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
+    let show = names.iter().flat_map(|name| ["-c".to_owned(), format!("SHOW {name}")]);
+    let psql = node
+        .local_host()?
+        .program("psql")
+        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target])
+        .args(show);
+    let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
+    Ok(printed.stdout.lines().map(str::to_owned).collect())
+}
+
+fn parse_identity(text: &str) -> Option<Identity> {
+    let mut lines = text.lines().filter(|line| !line.is_empty());
+    let mut fields = lines.next()?.split('|');
+    Some(Identity {
+        system_identifier: fields.next()?.parse().ok()?,
+        timeline: fields.next()?.parse().ok()?,
+        lsn: fields.next()?.parse().ok()?,
+        version_num: lines.next()?.trim().parse().ok()?,
+    })
+}
+
+/// Runs one query that returns a single JSON value in one row, in one database of another server.
+pub async fn query<T: DeserializeOwned>(
+    node: &Node,
+    upstream: &Conninfo,
+    database: &str,
+    sql: &str,
+) -> Result<T> {
+    let printed = psql(node, upstream, database, sql)?
+        .run()
+        .await
+        .map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))?;
+    serde_json::from_str(printed.stdout.trim()).with_context(|| {
+        format!("could not parse the result from {} in database \"{database}\"", place(upstream))
+    })
+}
+
+/// Runs SQL and commands of the replication protocol in one database, up to the first error.
+pub async fn replication_commands(
+    node: &Node,
+    upstream: &Conninfo,
+    database: &str,
+    commands: &[String],
+) -> Result<()> {
+    let target = format!(
+        "{} replication='database' connect_timeout='10'",
+        conninfo(upstream, Some(database), "pgleap")
+    );
+    let psql = node
+        .local_host()?
+        .program("psql")
+        .env("PGOPTIONS", "-c search_path= -c statement_timeout=0 -c lock_timeout=0");
+    let psql = psql.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let ran = psql.args(commands.iter().flat_map(|command| ["-c".to_owned(), command.clone()])).run().await;
+    ran.map(drop).map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))
+}
+
+/// The first rows of a table, within about `bytes`, as text. Unlike a query, `COPY` of a table involves neither the
+/// planner nor casts, so it runs no function of the table's owner. Row-level security would, and is an error.
+pub async fn first_rows(
+    (node, upstream, database): (&Node, &Conninfo, &str),
+    table_and_columns: &str,
+    bytes: u64,
+) -> Result<Vec<Vec<Option<String>>>> {
+    let sql = format!("SET row_security = off; COPY {table_and_columns} TO STDOUT");
+    let printed = psql(node, upstream, database, &sql)?.first_bytes(bytes).await?;
+    Ok(parse_copy(&String::from_utf8_lossy(&printed)))
+}
+
+/// The complete lines of `COPY`'s text format.
+fn parse_copy(text: &str) -> Vec<Vec<Option<String>>> {
+    let value = |field: &str| {
+        let (mut chars, mut value) = (field.chars(), String::new());
+        while let Some(c) = chars.next() {
+            value.push(match (c == '\\').then(|| chars.next()).flatten() {
+                Some('N') => return None,
+                Some('b') => '\x08',
+                Some('f') => '\x0c',
+                Some('n') => '\n',
+                Some('r') => '\r',
+                Some('t') => '\t',
+                Some('v') => '\x0b',
+                escaped => escaped.unwrap_or(c),
+            });
+        }
+        Some(value)
+    };
+    let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+    lines.map(|line| line.split('\t').map(value).collect()).collect()
+}
+
+fn psql(node: &Node, upstream: &Conninfo, database: &str, sql: &str) -> Result<Program> {
+    let target = format!("{} connect_timeout='10'", conninfo(upstream, Some(database), "pgleap"));
+    Ok(node
+        .local_host()?
+        .program("psql")
+        .env("PGCLIENTENCODING", "UTF8")
+        .env("PGOPTIONS", "-c search_path= -c statement_timeout=60000")
+        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target, "-c", sql]))
+}
+
+/// Rejects a publisher that has become a standby. Its slots would send nothing to a worker that waits for them
+/// (`CheckLogicalDecodingRequirements`).
+pub async fn check_leads(node: &Node, upstream: &Conninfo, database: &str) -> Result<()> {
+    let standby: bool = query(node, upstream, database, "SELECT to_json(pg_is_in_recovery())").await?;
+    if !standby {
+        return Ok(());
+    }
+    Err(StepError::new(Code::PublisherIsStandby, format!("{} has become a standby", place(upstream)))
+        .with_detail("Its cluster has failed over.")
+        .with_hint(
+            "Retry. This succeeds if the new primary has the slots (failover slots, PostgreSQL 17 or later), or if \
+             the former primary has been promoted again. Otherwise cancel the operation and start it again.",
+        ))
+}
+
+fn unreachable(node: &Node, upstream: &Conninfo, how: &str, error: StepError) -> StepError {
+    let cause = error.evidence.iter().find(|line| !line.trim().is_empty()).unwrap_or(&error.message);
+    let cause = cause.trim_start_matches("psql: error: ");
+    // libpq has no error codes for failed connections. Programs run in the C locale.
+    let hint = if cause.contains("Connection refused") {
+        "If the server is not running, start it, then retry. Otherwise check its address and port."
+    } else {
+        "Check the address, pg_hba.conf, the user and the password file."
+    };
+    let message = format!("node {} could not query {} {how}: {cause}", node.name, place(upstream));
+    StepError::new(Code::UpstreamConnectionFailed, message).with_hint(hint).with_evidence(error.evidence)
+}
+
+/// The address and user of a server, in words.
+pub fn place(upstream: &Conninfo) -> String {
+    format!("PostgreSQL at {} port {} as user {}", upstream.host, upstream.port, upstream.user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_text_is_unescaped_and_a_truncated_row_is_left_out() {
+        let rows = parse_copy("\\N\t\\\\N\t\ta\\tb\\nc\ntrunc");
+        assert_eq!(rows, [[None, Some("\\N".into()), Some(String::new()), Some("a\tb\nc".into())]]);
+    }
+
+    #[test]
+    fn parses_identify_system_output() {
+        let identity = parse_identity("7710836073827912541|1|0/3000000|\n150018\n").unwrap();
+        assert_eq!(identity.system_identifier, 7_710_836_073_827_912_541);
+        assert_eq!((identity.timeline, identity.lsn, identity.version_num), (1, Lsn(0x300_0000), 150_018));
+        for text in ["", "7|1|0/3\n", "x|1|0/3|\n150018\n"] {
+            assert_eq!(parse_identity(text), None, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! What all work on a database host builds on: errors, the agent's configuration, files, processes and external programs.
+
+pub mod addresses;
+pub mod clock;
+pub mod config;
+pub mod context;
+pub mod deletions;
+pub mod durable;
+pub mod error;
+pub mod jobs;
+pub mod mounts;
+pub mod peer_client;
+pub mod processes;
+pub mod program;
+pub mod report;
+pub mod wait;
