@@ -25,7 +25,8 @@ const SERVER_INFO_SQL: &str = "SELECT json_build_object('version', current_setti
     'bin_dir', (SELECT setting FROM pg_config() WHERE name = 'BINDIR'), \
     'replication_roles', (SELECT coalesce(json_agg(rolname), '[]') FROM pg_roles \
       WHERE rolreplication AND rolcanlogin AND NOT rolsuper), \
-    'tablespaces', ARRAY(SELECT location FROM pg_tablespace, pg_tablespace_location(oid) AS location WHERE location LIKE '/%'), \
+    'tablespaces', ARRAY(SELECT location FROM pg_tablespace, pg_tablespace_location(oid) AS location \
+      WHERE location LIKE '/%'), \
     'replicas', (SELECT coalesce(json_agg(json_build_object('name', application_name, 'address', host(client_addr), \
                                                             'user', usename) ORDER BY application_name), '[]') \
                  FROM pg_stat_replication WHERE state IN ('streaming', 'catchup')))";

@@ -9,7 +9,8 @@ use crate::pg::program;
 
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// A pooler accepts no `search_path`, so this has no operator and no unqualified name.
-const QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('transaction_read_only')";
+const QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num'), \
+    pg_catalog.current_setting('transaction_read_only')";
 
 /// An empty `password` uses the login's file.
 pub async fn facts(query: &ServiceQuery, password: &str) -> ServiceFacts {

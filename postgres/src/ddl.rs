@@ -36,7 +36,8 @@ pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
 
 /// Whether the schema is a superuser's and has pgleap's functions for a resynchronization. Only then may they be called.
 pub async fn is_trusted(session: &Session, schema: &str) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner JOIN pg_proc p ON p.pronamespace = n.oid \
+    let sql = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner \
+          JOIN pg_proc p ON p.pronamespace = n.oid \
         WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
     let row = session.query_one(sql, &[&schema]).await;
     Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))

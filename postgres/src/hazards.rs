@@ -88,12 +88,14 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
 /// The third column is whether the statement rewrites the table.
 pub const NO_REPLICA_IDENTITY: &str = "\
 WITH RECURSIVE tables AS (
-  SELECT c.oid, n.nspname, c.relname, c.relreplident, coalesce(bool_or(i.indisprimary AND i.indimmediate), false) AS is_primary,
+  SELECT c.oid, n.nspname, c.relname, c.relreplident, coalesce(bool_or(i.indisprimary AND i.indimmediate), \
+    false) AS is_primary,
     coalesce(bool_or(i.indisreplident AND i.indimmediate), false) AS is_identity,
     coalesce(bool_or(i.indisprimary AND NOT i.indimmediate), false) AS is_deferrable,
     min((SELECT min(a.attname::text) FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> ''
       AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
-      FILTER (WHERE i.indimmediate AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END) AS generated
+      FILTER (WHERE i.indimmediate AND CASE c.relreplident WHEN 'i' THEN i.indisreplident \
+        ELSE i.indisprimary END) AS generated
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
   LEFT JOIN pg_catalog.pg_index i ON i.indrelid = c.oid AND i.indisvalid
   WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 GROUP BY 1, 2, 3, 4),
@@ -115,35 +117,48 @@ incomparable AS (
       WHERE s.castsource = t.oid AND s.casttarget = o.opcintype AND s.castmethod = 'b' AND s.castcontext = 'i'))))
 SELECT format('%I.%I: ', c.nspname, c.relname) || CASE
          WHEN c.relreplident = 'n' THEN 'REPLICA IDENTITY NOTHING'
-         WHEN c.generated IS NOT NULL THEN format('its key has the generated column %I, which is not replicated: REPLICA IDENTITY USING INDEX of another key', c.generated)
-         WHEN c.relreplident = 'f' THEN 'REPLICA IDENTITY FULL, no primary key, and column ' || t.col || ' has no equality operator'
+         WHEN c.generated IS NOT NULL \
+         THEN format('its key has the generated column %I, \
+           which is not replicated: REPLICA IDENTITY USING INDEX of another key', c.generated)
+         WHEN c.relreplident = 'f' THEN 'REPLICA IDENTITY FULL, no primary key, and column ' || t.col \
+         || ' has no equality operator'
          WHEN c.relreplident = 'i' THEN 'its replica identity index is missing or invalid'
          WHEN c.is_deferrable THEN 'its primary key is DEFERRABLE, and so is no replica identity'
          ELSE 'no primary key' END,
-       CASE WHEN k.name IS NOT NULL AND k.is_primary THEN format('ALTER TABLE %I.%I REPLICA IDENTITY DEFAULT;', c.nspname, c.relname)
-         WHEN k.name IS NOT NULL THEN format('ALTER TABLE %I.%I REPLICA IDENTITY USING INDEX %I;', c.nspname, c.relname, k.name)
+       CASE WHEN k.name IS NOT NULL AND k.is_primary THEN format('ALTER TABLE %I.%I REPLICA IDENTITY DEFAULT;', \
+         c.nspname, c.relname)
+         WHEN k.name IS NOT NULL THEN format('ALTER TABLE %I.%I REPLICA IDENTITY USING INDEX %I;', c.nspname, \
+           c.relname, k.name)
          WHEN c.generated IS NOT NULL THEN NULL
-         WHEN c.is_deferrable THEN format('DROP INDEX CONCURRENTLY IF EXISTS %2$I.%1$I; CREATE UNIQUE INDEX CONCURRENTLY %1$I ON %2$I.%3$I (%4$s); ALTER TABLE %2$I.%3$I REPLICA IDENTITY USING INDEX %1$I;',
+         WHEN c.is_deferrable THEN format('DROP INDEX CONCURRENTLY IF EXISTS %2$I.%1$I; \
+           CREATE UNIQUE INDEX CONCURRENTLY %1$I ON %2$I.%3$I (%4$s); \
+           ALTER TABLE %2$I.%3$I REPLICA IDENTITY USING INDEX %1$I;',
            'pgleap_identity_' || c.oid, c.nspname, c.relname, (
              SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY array_position(i.indkey::int2[], a.attnum))
              FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
                AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])
              WHERE i.indrelid = c.oid AND i.indisprimary))
          WHEN t.col IS NULL THEN format('ALTER TABLE %I.%I REPLICA IDENTITY FULL;', c.nspname, c.relname)
-         ELSE format('ALTER TABLE %I.%I ADD COLUMN %I bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY; ALTER TABLE %1$I.%2$I REPLICA IDENTITY DEFAULT;',
-           c.nspname, c.relname, CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attname = 'id')
+         ELSE format('ALTER TABLE %I.%I ADD COLUMN %I bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY; \
+           ALTER TABLE %1$I.%2$I REPLICA IDENTITY DEFAULT;',
+           c.nspname, c.relname, CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_attribute a \
+             WHERE a.attrelid = c.oid AND a.attname = 'id')
              THEN 'row_id' ELSE 'id' END) END,
        k.name IS NULL AND NOT c.is_deferrable AND t.col IS NOT NULL
 FROM tables c LEFT JOIN (
   SELECT DISTINCT ON (attrelid) attrelid, format('%I (%s)', attname, pg_catalog.format_type(atttypid, NULL)) AS col
   FROM columns WHERE atttypid IN (SELECT whole FROM incomparable) ORDER BY attrelid, attnum) t ON t.attrelid = c.oid
 LEFT JOIN LATERAL (
-  SELECT x.relname AS name, i.indisprimary AS is_primary FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
-  WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AND i.indexprs IS NULL
-    AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND (@attgenerated(a) <> '' OR NOT a.attnotnull)
+  SELECT x.relname AS name, i.indisprimary AS is_primary FROM pg_catalog.pg_index i \
+  JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
+  WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL \
+    AND i.indexprs IS NULL
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a \
+      WHERE a.attrelid = c.oid AND (@attgenerated(a) <> '' OR NOT a.attnotnull)
       AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
   ORDER BY i.indisprimary DESC, i.indnkeyatts, x.relname LIMIT 1) k ON true
-WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd' THEN NOT c.is_primary WHEN 'i' THEN NOT c.is_identity
+WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd' THEN NOT c.is_primary \
+  WHEN 'i' THEN NOT c.is_identity
   ELSE t.col IS NOT NULL AND NOT c.is_primary END
 ORDER BY 1";
 
@@ -152,7 +167,8 @@ ORDER BY 1";
 pub const FORCED_ROW_SECURITY: &str = "\
 SELECT format('%I.%I (owner %I)', n.nspname, c.relname, r.rolname) FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace JOIN pg_catalog.pg_roles r ON r.oid = c.relowner
-WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relrowsecurity AND c.relforcerowsecurity AND NOT r.rolsuper AND NOT r.rolbypassrls
+WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relrowsecurity AND c.relforcerowsecurity AND NOT r.rolsuper \
+  AND NOT r.rolbypassrls
 ORDER BY 1";
 
 /// Tables whose owner has revoked one of its own privileges that a subscription needs from 16 on.
@@ -160,13 +176,15 @@ const OWNERS_WITHOUT_PRIVILEGES: &str = "\
 SELECT format('%I.%I (owner %s lacks %s)', n.nspname, c.relname, c.relowner::regrole, string_agg(p, ', ' ORDER BY p))
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
   unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE']) AS p
-WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relacl IS NOT NULL AND NOT pg_catalog.has_table_privilege(c.relowner, c.oid, p)
+WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relacl IS NOT NULL \
+  AND NOT pg_catalog.has_table_privilege(c.relowner, c.oid, p)
 GROUP BY n.nspname, c.relname, c.relowner ORDER BY 1";
 
 /// Unlogged tables. WAL does not have their content, and a standby has only the empty init fork.
 /// The second column says whether the table's file is empty, without waiting for a lock.
 pub const UNLOGGED: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname), (pg_stat_file(pg_relation_filepath(c.oid), true)).size IS NOT DISTINCT FROM 0 FROM pg_catalog.pg_class c
+SELECT format('%I.%I', n.nspname, c.relname), \
+  (pg_stat_file(pg_relation_filepath(c.oid), true)).size IS NOT DISTINCT FROM 0 FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relpersistence = 'u' AND c.relkind = 'r' AND NOT (n.nspname ~ '^pgleap_' AND c.relname = 'state') ORDER BY 1";
 
@@ -183,13 +201,15 @@ pub const UNQUALIFIED_FUNCTIONS: &str = r#"
 WITH names AS (
   SELECT relname AS name FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
   UNION SELECT proname FROM pg_catalog.pg_proc WHERE oid >= 16384
-  UNION SELECT typname FROM pg_catalog.pg_type WHERE oid >= 16384 AND typtype IN ('b', 'd', 'e', 'r') AND typcategory <> 'A'),
+  UNION SELECT typname FROM pg_catalog.pg_type
+  WHERE oid >= 16384 AND typtype IN ('b', 'd', 'e', 'r') AND typcategory <> 'A'),
 users AS (
   SELECT d.refobjid AS function, c.conrelid AS relation, format('constraint %I', c.conname) AS what
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_constraint c ON c.oid = d.objid AND c.contype = 'c' AND c.conrelid <> 0
   WHERE d.classid = 'pg_catalog.pg_constraint'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass
   UNION SELECT d.refobjid, i.indrelid, format('index %I', x.relname)
-  FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_index i ON i.indexrelid = d.objid JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
+  FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_index i ON i.indexrelid = d.objid
+  JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
   WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass
   UNION SELECT d.refobjid, a.attrelid, format('generated column %I', a.attname)
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
@@ -200,8 +220,10 @@ FROM users u JOIN pg_catalog.pg_proc p ON p.oid = u.function JOIN pg_catalog.pg_
 JOIN pg_catalog.pg_language l ON l.oid = p.prolang AND l.lanname IN ('sql', 'plpgsql')
 JOIN pg_catalog.pg_class c ON c.oid = u.relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 CROSS JOIN LATERAL (SELECT min(names.name) AS name FROM names
-  WHERE names.name <> p.proname AND ' ' || lower(p.prosrc) || ' ' ~ ('[^.\w"$]"?' || regexp_replace(lower(names.name), '(\W)', '\\\1', 'g') || '"?[^\w.$]')) m
-WHERE m.name IS NOT NULL AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%' AND s NOT LIKE '%, pg_pgleap')
+  WHERE names.name <> p.proname AND ' ' || lower(p.prosrc) || ' '
+    ~ ('[^.\w"$]"?' || regexp_replace(lower(names.name), '(\W)', '\\\1', 'g') || '"?[^\w.$]')) m
+WHERE m.name IS NOT NULL
+  AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%' AND s NOT LIKE '%, pg_pgleap')
 ORDER BY 1"#;
 
 /// Triggers that fire while a subscription applies changes, since that runs with session_replication_role =
@@ -221,11 +243,13 @@ JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHE
 pub const APPLIED_FUNCTIONS: &str = "\
 SELECT DISTINCT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
 LEFT JOIN pg_catalog.pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
-JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid ELSE oprcode::oid END
+JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid \
+  ELSE oprcode::oid END
 JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
 WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
   OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
-    UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
+    UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f \
+    JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
     WHERE @attgenerated(a) <> '') ORDER BY 1";
 
 /// The ordinary roles that own a table or can create one, and can therefore add such code.
@@ -233,6 +257,8 @@ pub const CODE_AUTHORS: &str = "\
 SELECT DISTINCT coalesce(quote_ident(rolname), 'PUBLIC') FROM (
   SELECT relowner FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p') AND relpersistence <> 't'
   UNION SELECT grantee FROM (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_catalog.pg_namespace
-    UNION ALL SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_catalog.pg_database WHERE datname = current_database()) AS o(acl),
+    UNION ALL SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_catalog.pg_database \
+    WHERE datname = current_database()) AS o(acl),
     aclexplode(acl) WHERE privilege_type = 'CREATE') AS found(id)
-LEFT JOIN pg_catalog.pg_roles r ON r.oid = id WHERE id = 0 OR NOT rolsuper AND rolname <> 'pg_database_owner' ORDER BY 1";
+LEFT JOIN pg_catalog.pg_roles r ON r.oid = id WHERE id = 0 OR NOT rolsuper AND rolname <> 'pg_database_owner' \
+ORDER BY 1";

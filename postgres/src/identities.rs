@@ -31,7 +31,8 @@ pub async fn is_there(session: &Session, publication: &str) -> Result<bool> {
 
 async fn has_schema(session: &Session, publication: &str) -> Result<bool> {
     let schema = identity::schema(publication);
-    let sql = "SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname::text = $1 AND obj_description(oid, 'pg_namespace') = $2 \
+    let sql = "SELECT EXISTS (SELECT FROM pg_namespace \
+          WHERE nspname::text = $1 AND obj_description(oid, 'pg_namespace') = $2 \
                AND pg_has_role(nspowner, 10, 'USAGE'))";
     let row = session.query_one(sql, &[&schema, &identity::COMMENT]).await;
     Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
@@ -94,8 +95,10 @@ pub async fn wait_for_older_changes(
     report: &Reporter,
 ) -> Result<()> {
     let context = || format!("could not list the transactions that change tables in database \"{database}\"");
-    let sql = "SELECT DISTINCT coalesce(l.virtualtransaction, ''), CASE WHEN l.pid IS NULL THEN 'a prepared transaction' \
-                 ELSE 'process ' || l.pid || ' of ' || coalesce(a.usename, '?') || ' (' || coalesce(a.application_name, '') || ')' END \
+    let sql = "SELECT DISTINCT coalesce(l.virtualtransaction, ''), CASE \
+        WHEN l.pid IS NULL THEN 'a prepared transaction' \
+                 ELSE 'process ' || l.pid || ' of ' || coalesce(a.usename, '?') \
+                 || ' (' || coalesce(a.application_name, '') || ')' END \
                FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid \
                WHERE l.locktype = 'relation' AND l.mode = 'AccessExclusiveLock' AND l.granted \
                  AND l.pid IS DISTINCT FROM pg_backend_pid() \

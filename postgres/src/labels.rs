@@ -26,7 +26,8 @@ pub async fn put(session: &Session, key: &str, value: &impl Serialize) -> Result
     };
     let json: String =
         serde_json::to_string(value).with_context(context)?.encode_utf16().map(escape).collect();
-    let sql = "WITH changed AS (UPDATE pg_shseclabel SET label = $2 WHERE classoid = 0 AND provider = 'pgleap ' || $1 RETURNING 1) \
+    let sql = "WITH changed AS (UPDATE pg_shseclabel SET label = $2 \
+          WHERE classoid = 0 AND provider = 'pgleap ' || $1 RETURNING 1) \
         INSERT INTO pg_shseclabel SELECT 0, 0, 'pgleap ' || $1, $2 WHERE NOT EXISTS (TABLE changed)";
     session.fetch(sql, &[&key, &json]).await.map(drop).with_context(context)
 }

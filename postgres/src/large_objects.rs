@@ -14,7 +14,8 @@ use super::sql::{Session, ident, literal};
 /// The object `m` and its comment `d`.
 macro_rules! objects {
     () => {
-        " FROM pg_largeobject_metadata m LEFT JOIN pg_description d ON d.objoid = m.oid AND d.classoid = 'pg_largeobject'::regclass "
+        " FROM pg_largeobject_metadata m LEFT JOIN pg_description d ON d.objoid = m.oid \
+         AND d.classoid = 'pg_largeobject'::regclass "
     };
 }
 /// Every write changes the `xmin` of a row, and freezing does not.
@@ -28,7 +29,8 @@ macro_rules! version {
 const DESCRIBE: &str = concat!(
     "SELECT m.oid, ",
     version!(),
-    ", sha256(convert_to(attributes, 'UTF8') || coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' ORDER BY pageno) \
+    ", sha256(convert_to(attributes, 'UTF8') || coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' \
+       ORDER BY pageno) \
          FROM pg_largeobject WHERE loid = m.oid), '')), attributes",
     objects!(),
     ", LATERAL (SELECT jsonb_build_object('owner', pg_get_userbyid(lomowner), 'comment', description, 'grants', ARRAY( \
@@ -46,7 +48,8 @@ pub async fn exist(session: &Session) -> Result<bool> {
 
 /// Whether there are few enough to be copied.
 pub async fn are_within_limits(session: &Session) -> Result<bool> {
-    let sql = "SELECT NOT EXISTS (SELECT FROM pg_largeobject_metadata OFFSET $1) AND pg_relation_size('pg_largeobject') <= $2";
+    let sql = "SELECT NOT EXISTS (SELECT FROM pg_largeobject_metadata OFFSET $1) \
+        AND pg_relation_size('pg_largeobject') <= $2";
     let (objects, bytes) = (MAX_LARGE_OBJECTS.cast_signed(), MAX_LARGE_OBJECT_BYTES.cast_signed());
     Ok(session
         .fetch_one(sql, &[&objects, &bytes])

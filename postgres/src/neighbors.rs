@@ -41,10 +41,12 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
 pub async fn names(session: &Session) -> Result<Vec<(String, String, String)>> {
     let sql = "SELECT $1::text, database::text, slot_name::text FROM pg_replication_slots \
                WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' \
-               UNION ALL SELECT $2::text, datname::text, subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+               UNION ALL SELECT $2::text, datname::text, subname::text FROM pg_subscription \
+               JOIN pg_database d ON d.oid = subdbid \
                WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL \
                UNION ALL SELECT $3::text, datname::text, datname::text FROM pg_database \
-               WHERE oid >= 16384 AND NOT (datallowconn AND datistemplate) AND datname <> 'template0' AND datconnlimit <> -2";
+               WHERE oid >= 16384 AND NOT (datallowconn AND datistemplate) AND datname <> 'template0' \
+                 AND datconnlimit <> -2";
     let rows =
         session.fetch(sql, &[&handover::CONSUMERS, &handover::SUBSCRIPTIONS, &handover::NEW_DATABASES]).await;
     let rows = rows.with_context(|| "could not list the slots, subscriptions and databases")?;
@@ -75,7 +77,8 @@ pub async fn subscriptions(session: &Session) -> Result<Vec<IncomingSubscription
 const DEFINITIONS: &str = r#"SELECT subname::text, pg_get_userbyid(subowner)::text, subconninfo, subpublications,
   jsonb_strip_nulls(jsonb_build_object('synchronous_commit', subsynccommit, 'binary', nullif(j ->> 'subbinary', 'false'),
     'streaming', CASE left(j ->> 'substream', 1) WHEN 'p' THEN 'parallel' WHEN 't' THEN 'on' ELSE 'off' END,
-    'two_phase', CASE WHEN j ->> 'subtwophasestate' <> 'd' THEN 'true' END, 'disable_on_error', nullif(j ->> 'subdisableonerr', 'false'),
+    'two_phase', CASE WHEN j ->> 'subtwophasestate' <> 'd' THEN 'true' END,
+    'disable_on_error', nullif(j ->> 'subdisableonerr', 'false'),
     'password_required', nullif(j ->> 'subpasswordrequired', 'true'), 'run_as_owner', nullif(j ->> 'subrunasowner', 'false'),
     'origin', nullif(j ->> 'suborigin', 'any'), 'failover', nullif(j ->> 'subfailover', 'false'),
     'retain_dead_tuples', nullif(j ->> 'subretaindeadtuples', 'false'))),
@@ -83,7 +86,8 @@ const DEFINITIONS: &str = r#"SELECT subname::text, pg_get_userbyid(subowner)::te
   NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = s.oid AND srsubstate <> 'r'),
   pg_replication_origin_progress('pg_' || s.oid, false)::text AS lsn, obj_description(s.oid, 'pg_subscription')
 FROM pg_subscription s, to_jsonb(s) AS j
-WHERE subname !~ '^pgleap_' AND subconninfo IS NOT NULL AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"#;
+WHERE subname !~ '^pgleap_' AND subconninfo IS NOT NULL
+  AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"#;
 
 /// The subscriptions of the session's database, with their passwords.
 pub async fn definitions(session: &Session) -> Result<Vec<SubscriptionDefinition>> {
@@ -106,9 +110,12 @@ pub async fn definitions(session: &Session) -> Result<Vec<SubscriptionDefinition
 
 /// The servers of the session's database that may be PostgreSQL.
 pub async fn foreign_servers(session: &Session) -> Result<Vec<ForeignServer>> {
-    let sql = "SELECT current_database()::text, srvname::text, coalesce(o ->> 'hostaddr', o ->> 'host', ''), coalesce(o ->> 'port', '') \
-        FROM pg_foreign_server JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw JOIN pg_proc p ON p.oid = fdwvalidator, \
-          LATERAL (SELECT jsonb_object_agg(option_name, option_value) FROM pg_options_to_table(srvoptions)) AS options(o) \
+    let sql = "SELECT current_database()::text, srvname::text, coalesce(o ->> 'hostaddr', o ->> 'host', ''), \
+        coalesce(o ->> 'port', '') \
+        FROM pg_foreign_server JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw \
+        JOIN pg_proc p ON p.oid = fdwvalidator, \
+          LATERAL (SELECT jsonb_object_agg(option_name, option_value) \
+            FROM pg_options_to_table(srvoptions)) AS options(o) \
         WHERE proname IN ('postgres_fdw_validator', 'dblink_fdw_validator') ORDER BY 2";
     let rows = session.query(sql, &[]).await.with_context(|| "could not list the foreign servers")?;
     let server = |row: &Row| ForeignServer {

@@ -34,7 +34,8 @@ pub async fn published(
 /// Tables of a subscription and its streams in the session's database. One that is ahead of its worker counts as ready.
 pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscribed> {
     let sql = concat!(
-        "SELECT n.nspname::text, c.relname::text, replace(r.srsubstate::text, 's', CASE r.srsublsn::text WHEN $2 THEN 'd' ELSE 'r' END) FROM pg_subscription_rel r \
+        "SELECT n.nspname::text, c.relname::text, replace(r.srsubstate::text, 's', CASE r.srsublsn::text \
+           WHEN $2 THEN 'd' ELSE 'r' END) FROM pg_subscription_rel r \
                JOIN pg_subscription s ON s.oid = r.srsubid JOIN pg_class c ON c.oid = r.srrelid \
                JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_database d ON d.oid = s.subdbid \
                WHERE ",

@@ -124,7 +124,8 @@ pub async fn check_free(session: &Session, needed: usize) -> Result<()> {
 /// Drops a slot, and terminates the process that still uses it. Succeeds if there is no such slot.
 /// Its copies for streams and prefetching go first.
 pub async fn drop(session: &Session, name: &str, evidence: Evidence) -> Result<()> {
-    let copies = "SELECT slot_name::text FROM pg_replication_slots s WHERE substring(slot_name FROM '^(pgleap_.*)_(?:s[0-9]+of|p)[0-9]+$') = $1 \
+    let copies = "SELECT slot_name::text FROM pg_replication_slots s \
+        WHERE substring(slot_name FROM '^(pgleap_.*)_(?:s[0-9]+of|p)[0-9]+$') = $1 \
                   AND NOT (pg_is_in_recovery() AND to_jsonb(s) @> '{\"synced\": true}')";
     for row in
         session.fetch(copies, &[&name]).await.with_context(|| "could not list the replication slots")?

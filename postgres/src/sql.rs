@@ -164,16 +164,20 @@ pub async fn connect(node: &Node, database: &str) -> Result<Session> {
         }
     })?;
     let later = later_timeouts(session.version());
-    session.batch_execute(
+    session
+        .batch_execute(
             // Overrides defaults of the role or the database.
             // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
             // the planner, and compiling them takes longer than running them.
             // Synchronous standbys may not exist yet, or no longer, while a step runs or is undone.
-            &format!("SET ROLE NONE; SET standard_conforming_strings = on; \
-             SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; SET lock_timeout = 0; \
+            &format!(
+                "SET ROLE NONE; SET standard_conforming_strings = on; \
+             SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; \
+             SET lock_timeout = 0; \
              SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
              SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
-             SET synchronous_commit = local; {later}"),
+             SET synchronous_commit = local; {later}"
+            ),
         )
         .await
         .with_context(context)
@@ -241,7 +245,8 @@ pub async fn in_recovery(session: &Session) -> Result<bool> {
 /// Returns those of the databases that exist and accept connections, in the given order.
 pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> {
     let session = connect_any(node).await?;
-    let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname::text = ANY ($1)";
+    let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 \
+        AND datname::text = ANY ($1)";
     let rows = session.query(sql, &[&databases]).await.with_context(|| "could not list databases")?;
     let existing: std::collections::HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
     Ok(databases.iter().filter(|name| existing.contains(*name)).cloned().collect())
@@ -250,7 +255,8 @@ pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> 
 /// As [`existing`], and the other databases that have a schema with this prefix: pending ones, copies and restored dumps.
 pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Result<Vec<String>> {
     let (mut found, context) = (existing(node, databases).await?, || "could not list databases");
-    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname::text <> ALL ($1)";
+    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 \
+        AND datname::text <> ALL ($1)";
     for row in connect_any(node).await?.query(others, &[&databases]).await.with_context(context)? {
         let session = match connect(node, row.get(0)).await {
             Err(_) if existing(node, &[row.get(0)]).await?.is_empty() => continue,

@@ -21,7 +21,8 @@ const OF_OTHERS: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_d
 pub async fn create(session: &Session, name: &str) -> Result<()> {
     let context = || format!("could not create role \"{name}\", which owns the subscriptions");
     let sql = "SELECT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles r ON r.oid = s.setrole \
-               WHERE s.setdatabase = 0 AND r.rolname::text = $1 AND 'default_transaction_read_only=off' = ANY (s.setconfig)), \
+               WHERE s.setdatabase = 0 AND r.rolname::text = $1 \
+                 AND 'default_transaction_read_only=off' = ANY (s.setconfig)), \
                EXISTS (SELECT FROM pg_roles WHERE rolname::text = $1)";
     let row = session.query_one(sql, &[&name]).await.with_context(context)?;
     if row.get(0) {

@@ -150,7 +150,8 @@ impl Launcher {
         // Changes nothing: its commit only wakes the launcher (`ApplyLauncherWakeupAtCommit`). So it need not
         // wait for a standby.
         let again = format!(
-            "BEGIN; SET LOCAL statement_timeout = '10s'; SET LOCAL synchronous_commit = local; ALTER SUBSCRIPTION {} ENABLE; COMMIT",
+            "BEGIN; SET LOCAL statement_timeout = '10s'; SET LOCAL synchronous_commit = local; \
+             ALTER SUBSCRIPTION {} ENABLE; COMMIT",
             ident(name)
         );
         let woken = session.batch_execute(&again).await;
@@ -194,7 +195,8 @@ pub async fn fold(session: &Session, name: &str) -> Result<()> {
 pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
     fold(session, name).await?;
     let sql = format!(
-        "{}; UPDATE pg_subscription_rel SET srsubstate = 'r' FROM pg_subscription s WHERE s.oid = srsubid AND subname = {} AND srsubstate = 's'",
+        "{}; UPDATE pg_subscription_rel SET srsubstate = 'r' FROM pg_subscription s \
+         WHERE s.oid = srsubid AND subname = {} AND srsubstate = 's'",
         pgleap_common::statements::follow_tables(name),
         sql::literal(name)
     );
@@ -213,7 +215,8 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
     fold(session, name).await?;
     let context = || format!("could not drop subscription \"{name}\"");
     let streams = concat!(
-        "SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND ",
+        "SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+         WHERE datname = current_database() AND ",
         unsplit!("subname"),
         " = $1 ORDER BY 1 DESC"
     );
@@ -231,7 +234,8 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
 
 /// Drops the origins with which a resynchronization was loading a table when its subscription was dropped.
 async fn drop_load_origins(session: &Session) -> Result<()> {
-    let drop = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE starts_with(roname, 'pgleap_load_') \
+    let drop = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin \
+        WHERE starts_with(roname, 'pgleap_load_') \
         AND split_part(roname, '_', 3) NOT IN (SELECT oid::text FROM pg_subscription)";
     // The load notices within a second that it is obsolete.
     let wait = Wait::of(LOAD_EXIT_TIMEOUT);
@@ -253,7 +257,8 @@ pub async fn forget_nameless_origins(session: &Session) -> Result<u32> {
     let context = || "could not remove the positions of unnamed replication origins";
     let mut forgotten = 0;
     loop {
-        let nameless = "SELECT max(local_id) FROM pg_replication_origin_status WHERE external_id IS NULL AND local_id <> 0";
+        let nameless = "SELECT max(local_id) FROM pg_replication_origin_status \
+            WHERE external_id IS NULL AND local_id <> 0";
         let row = session.query_one(nameless, &[]).await.with_context(context)?;
         let Some(id) = row.get::<_, Option<u32>>(0) else { return Ok(forgotten) };
         let mut names = Vec::new();

@@ -17,7 +17,8 @@ const MAX_TEXT_BYTES: usize = 4 * MAX_UNLOGGED_BYTES as usize;
 
 /// The size is that of the first segments, which needs no lock and suffices for the limit.
 const TABLES: &str = "SELECT current_database()::text, nspname::text, relname::text, \
-      (SELECT coalesce(sum((pg_stat_file(pg_relation_filepath(id), true)).size), 0) FROM unnest(ARRAY[c.oid, reltoastrelid]) AS id)::bigint \
+      (SELECT coalesce(sum((pg_stat_file(pg_relation_filepath(id), true)).size), 0) \
+        FROM unnest(ARRAY[c.oid, reltoastrelid]) AS id)::bigint \
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
     WHERE relpersistence = 'u' AND relkind = 'r' AND NOT (nspname ~ '^pgleap_' AND relname = 'state') ORDER BY 2, 3";
 
@@ -67,8 +68,10 @@ pub struct Contents {
 pub async fn read(session: &Session, table: &UnloggedTable) -> Result<Contents> {
     let name = format!("{}.{}", ident(&table.schema), ident(&table.name));
     let context = || format!("could not read unlogged table {name} in database \"{}\"", table.database);
-    let sql = "SELECT ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped \
-        AND @attgenerated(pg_attribute) = '' ORDER BY attname) FROM pg_class c WHERE oid = $1::text::regclass AND relpersistence = 'u'";
+    let sql = "SELECT ARRAY(SELECT attname::text FROM pg_attribute \
+          WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped \
+        AND @attgenerated(pg_attribute) = '' ORDER BY attname) FROM pg_class c \
+        WHERE oid = $1::text::regclass AND relpersistence = 'u'";
     let columns: Vec<String> =
         session.fetch_one(&session.expand(sql), &[&name]).await.with_context(context)?.get(0);
     let list = columns.iter().map(|column| ident(column)).collect::<Vec<_>>().join(", ");

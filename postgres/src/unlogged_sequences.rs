@@ -10,7 +10,8 @@ use tokio_postgres::error::SqlState;
 
 use super::sql::Session;
 
-const SEQUENCES: &str = "SELECT seqrelid, seqrelid::regclass::text FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid WHERE relpersistence = 'u'";
+const SEQUENCES: &str = "SELECT seqrelid, seqrelid::regclass::text FROM pg_sequence \
+    JOIN pg_class c ON c.oid = seqrelid WHERE relpersistence = 'u'";
 
 /// Builds the statements that repair sequence `$1`. `OWNER TO` changes nothing, but `LOCK` rejects sequences.
 const REPAIR: &str = "SELECT format('SET LOCAL session_replication_role = replica; SET LOCAL pgleap.local = internal; \

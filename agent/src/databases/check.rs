@@ -10,7 +10,8 @@ use crate::replication::wal_guard;
 
 /// A setting that is too low for one more database in either direction, and for copying a table. Users' subscriptions
 /// count too.
-const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscription) AS s(subscriptions), LATERAL (VALUES \
+const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscription) AS s(subscriptions), \
+    LATERAL (VALUES \
     ('max_logical_replication_workers', subscriptions + 1 + $1::int), \
     ('max_worker_processes', subscriptions + 2 + $1), \
     ('max_replication_slots', (SELECT count(*) + 3 FROM pg_replication_slots)), \
@@ -23,14 +24,16 @@ const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscri
 ///
 /// Before version 16 (`$2`), apply workers run a table owner's functions as superuser. `CREATEDB` alone must not get a role
 /// that far.
-const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_restore') \
+const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity \
+      WHERE datname = current_database() AND application_name = 'pg_restore') \
       OR to_regnamespace($1) IS NOT NULL AND NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname::text = '!' || $1) \
     THEN 'it appears to be in the middle of a restore' \
     WHEN EXISTS (SELECT FROM pg_publication WHERE puballtables AND pubname !~ '^pgleap_') \
     THEN 'it has a publication FOR ALL TABLES, whose subscribers would stop at the tables of pgleap' \
     WHEN $2 AND NOT EXISTS (SELECT FROM pg_database d, pg_database replicated WHERE d.datname = current_database() \
         AND replicated.datname::text = ANY ($3) AND has_database_privilege(d.datdba, replicated.oid, 'CREATE')) \
-    THEN 'its owner cannot create schemas in any replicated database, and could run code as superuser on PostgreSQL 15 or older' END";
+    THEN 'its owner cannot create schemas in any replicated database, \
+    and could run code as superuser on PostgreSQL 15 or older' END";
 
 /// The subscriber's temporary names have the prefix.
 pub(super) fn name(database: &Database<'_>) -> Result<()> {

@@ -322,7 +322,8 @@ impl<'a> Database<'a> {
 
     /// Terminates the sessions of a database whose application names match a pattern of `LIKE`.
     async fn disconnect(&self, server: &Session, database: &str, applications: &[&str]) -> Result<()> {
-        let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname::text = $1 AND application_name LIKE ANY ($2)";
+        let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+            WHERE datname::text = $1 AND application_name LIKE ANY ($2)";
         let wait = Wait::of(WAIT_TIMEOUT);
         while server.execute(sql, &[&database, &applications]).await.with_context(|| self.context())? > 0 {
             if !wait.again().await {

@@ -204,13 +204,18 @@ async fn release(database: &Database<'_>, server: &Session) -> Result<Evidence> 
         database.execute(server, &format!("ALTER DATABASE {} CONNECTION LIMIT 0", ident(name))).await?;
     }
     let (saver, data) = (Saver::new(&cx.config, &cx.operation), Data::Database(database.name()));
-    saver.pass((view.node(), name), data, is_copy.then_some(Evidence::Replicated)).await.map(|(evidence, _)| evidence).map_err(
-        |error| {
+    saver
+        .pass((view.node(), name), data, is_copy.then_some(Evidence::Replicated))
+        .await
+        .map(|(evidence, _)| evidence)
+        .map_err(|error| {
             error
                 .with_detail(format!("It is kept as database \"{name}\" on node {}.", view.node().name))
-                .with_hint("Remove the cause, or save that database with pg_dump and then drop it there, after SET default_transaction_read_only = off.")
-        },
-    )
+                .with_hint(
+                    "Remove the cause, or save that database with pg_dump and then drop it there, after \
+                    SET default_transaction_read_only = off.",
+                )
+        })
 }
 
 pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<()> {

@@ -13,9 +13,11 @@ use serde_json::Value;
 
 /// Each setting with its value unless the session overrides that, its text in the files, and whether it may be shown.
 /// `ALTER SYSTEM` is replicated, and a different value on the subscriber is intended.
-const SETTINGS: &str = "SELECT name, coalesce(CASE WHEN source IN ('default', 'configuration file', 'command line', 'override') \
+const SETTINGS: &str = "SELECT name, coalesce(CASE WHEN source IN ('default', 'configuration file', 'command line', \
+      'override') \
       THEN current_setting(name) END, f.setting, boot_val, ''), f.setting, \
-      (vartype <> 'string') IS TRUE OR name !~ '[.]|_command$|conninfo', sourcefile ~ '/postgresql[.]auto[.]conf$' IS TRUE \
+      (vartype <> 'string') IS TRUE OR name !~ '[.]|_command$|conninfo', \
+      sourcefile ~ '/postgresql[.]auto[.]conf$' IS TRUE \
     FROM (SELECT lower(name) AS name, source, boot_val, vartype FROM pg_settings) AS s \
     FULL JOIN (SELECT DISTINCT ON (1) lower(name) AS name, setting, sourcefile FROM pg_file_settings \
       WHERE name IS NOT NULL ORDER BY 1, seqno DESC) AS f USING (name)";

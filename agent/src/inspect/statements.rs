@@ -33,7 +33,8 @@ const PLAN: &str = r"DECLARE plan json; BEGIN
 /// The `search_path` with which a role works in this database: its own one there, its own one, the database's, the
 /// server's.
 const SEARCH_PATH: &str = "\
-SELECT coalesce((SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+SELECT coalesce((SELECT substr(setting, length('search_path=') + 1) \
+  FROM pg_db_role_setting, unnest(setconfig) AS setting
                  WHERE setting LIKE 'search_path=%' AND setdatabase IN (0, d.oid) AND setrole IN (0, r.oid)
                  ORDER BY setrole <> 0 DESC, setdatabase <> 0 DESC LIMIT 1),
                 (SELECT reset_val FROM pg_settings WHERE name = 'search_path'))
@@ -183,7 +184,8 @@ async fn plan(
 ) -> std::result::Result<String, tokio_postgres::Error> {
     let create = format!(
         "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; {}; \
-         CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
+         CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, \
+           given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
          AS {}; ALTER FUNCTION pg_temp.pgleap_plan(text, text, text) OWNER TO {}",
         session.expand("@generic_plans(SET LOCAL)"),
         literal(PLAN),

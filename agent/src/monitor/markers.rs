@@ -120,7 +120,8 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
     let mut incomplete: Option<String> = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
-            "SELECT coalesce('table ' || (settings ->> 'table'), 'a gap') FROM {schema}.ddl WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
+            "SELECT coalesce('table ' || (settings ->> 'table'), 'a gap') FROM {schema}.ddl \
+             WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
         incomplete =
             session.fetch(&statement, &[]).await.with_context(context)?.first().map(|row| row.get(0));

@@ -69,13 +69,16 @@ const SERVER: &str = "SELECT pg_is_in_recovery() AS in_recovery, \
     (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text AS lsn, \
     (SELECT system_identifier FROM pg_control_system()) AS system_identifier, \
     CASE WHEN pg_is_in_recovery() \
-         THEN coalesce((SELECT max(received_tli) FROM pg_stat_wal_receiver), (SELECT timeline_id FROM pg_control_checkpoint())) \
+         THEN coalesce((SELECT max(received_tli) FROM pg_stat_wal_receiver), (SELECT timeline_id \
+           FROM pg_control_checkpoint())) \
          ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int END AS timeline";
 /// Also works on physical replicas: they replay the catalogs and the progress of the origins
 /// (`xact_redo_commit` advances the origin).
 const SUBSCRIPTIONS: &str = "SELECT d.datname::text AS database, s.subname::text AS name, s.subenabled AS enabled, \
-    least(o.remote_lsn, (SELECT (array_agg(remote_lsn ORDER BY remote_lsn))[1] FROM pg_subscription stream JOIN pg_replication_origin_status ON external_id = 'pg_' || stream.oid \
-      WHERE s.subslotname LIKE '%of_' AND subdbid = d.oid AND subowner = s.subowner AND subenabled))::text AS remote, s.oid IN (SELECT subid FROM pg_stat_subscription w WHERE w.pid IS NOT NULL \
+    least(o.remote_lsn, (SELECT (array_agg(remote_lsn ORDER BY remote_lsn))[1] FROM pg_subscription stream \
+      JOIN pg_replication_origin_status ON external_id = 'pg_' || stream.oid \
+      WHERE s.subslotname LIKE '%of_' AND subdbid = d.oid AND subowner = s.subowner AND subenabled))::text AS remote, \
+        s.oid IN (SELECT subid FROM pg_stat_subscription w WHERE w.pid IS NOT NULL \
       AND w.received_lsn > '0/0') AS receiving \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
@@ -83,7 +86,8 @@ const SUBSCRIPTIONS: &str = "SELECT d.datname::text AS database, s.subname::text
 /// Columns that came with 16 and 17 are read from the row as JSON.
 const SLOTS: &str = concat!(
     "SELECT database::text AS database, slot_name::text AS slot, confirmed_flush_lsn::text AS confirmed, temporary, \
-    coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover, coalesce((to_jsonb(s) ->> 'synced')::boolean, false) AS synced, \
+    coalesce((to_jsonb(s) ->> 'failover')::boolean, false) AS failover, coalesce((to_jsonb(s) ->> 'synced')::boolean, \
+      false) AS synced, \
     (",
     pgleap_common::wal_status!(),
     " IN ('lost', 'unreserved', '') OR coalesce((to_jsonb(s) ->> 'conflicting')::boolean, false) \
@@ -95,7 +99,8 @@ const SLOTS: &str = concat!(
 const DELAYED: &str = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN NULL \
     WHEN pg_is_wal_replay_paused() THEN 'has WAL replay paused; run SELECT pg_wal_replay_resume() on it to resume' \
     WHEN current_setting('recovery_min_apply_delay', true) <> '0' \
-    THEN 'delays WAL replay by ' || current_setting('recovery_min_apply_delay', true) || ' because of recovery_min_apply_delay' END";
+    THEN 'delays WAL replay by ' || current_setting('recovery_min_apply_delay', true) \
+    || ' because of recovery_min_apply_delay' END";
 
 /// Sessions with one node, kept from one sample to the next.
 pub struct Sampler {

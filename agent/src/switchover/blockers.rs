@@ -19,7 +19,8 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     // A server process that the pooler uses without a transaction is between two statements of a session
     // pool. Its age is the time since its last change of state.
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \
-               greatest(0, extract(epoch FROM clock_timestamp() - coalesce(xact_start, state_change, backend_start)) * 1000)::bigint, \
+               greatest(0, extract(epoch \
+                 FROM clock_timestamp() - coalesce(xact_start, state_change, backend_start)) * 1000)::bigint, \
                coalesce(state, ''), coalesce(left(query, $2::int), ''), \
                xact_start IS NOT NULL AND clock_timestamp() - xact_start > $3::bigint * interval '1 millisecond' \
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \

@@ -50,9 +50,11 @@ async fn query_state(
     mut reply: LeadershipReply,
 ) -> Result<LeadershipReply> {
     let sql = "SELECT pg_is_in_recovery() AS in_recovery, \
-               (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text AS lsn, \
+               (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+                 ELSE pg_current_wal_lsn() END)::text AS lsn, \
                CASE WHEN pg_is_in_recovery() THEN (SELECT timeline_id FROM pg_control_checkpoint()) \
-                    ELSE ('x' || substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8))::bit(32)::int END AS timeline";
+                    ELSE ('x' || substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, \
+                      8))::bit(32)::int END AS timeline";
     let (state, row) = fence::state_with(session, sql).await.map_err(|error| {
         error.context(format!("could not check whether node {} accepts writes", node.name))
     })?;

@@ -32,12 +32,16 @@ const MAX_TABLES: i64 = 20;
 macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
-            "WITH others AS @materialized() (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name FROM pg_replication_origin \
-               WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
-             found AS @materialized() (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) WHEN 79 THEN substring(data FROM 10) END AS origin, ",
+            "WITH others AS @materialized() (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name \
+               FROM pg_replication_origin \
+               WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription \
+                 WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
+             found AS @materialized() (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) \
+               WHEN 79 THEN substring(data FROM 10) END AS origin, ",
             $columns,
             " FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[] \
-                 || CASE WHEN current_setting('server_version_num')::int >= 160000 AND NOT EXISTS (TABLE others) THEN '{origin, none}'::text[] END) \
+                 || CASE WHEN current_setting('server_version_num')::int >= 160000 \
+                 AND NOT EXISTS (TABLE others) THEN '{origin, none}'::text[] END) \
                WITH ORDINALITY AS change(lsn, xid, data, n) WHERE get_byte(data, 0) IN (79, ",
             $kinds,
             ")), applied AS (SELECT xid FROM found WHERE kind = 79 AND origin NOT IN (TABLE others)) "
@@ -50,13 +54,16 @@ pub(super) use with_changes;
 /// and a byte. The numbers are the codes of the messages' letters.
 const COUNT: &str = concat!(
     with_changes!(
-        "lsn, ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation",
+        "lsn, ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), \
+           'hex'))::bit(32)::bigint AS relation",
         "73, 85, 68, 84"
     ),
     "SELECT CASE WHEN c.oid IS NULL THEN 'that was dropped' ELSE format('%I.%I', n.nspname, c.relname) END, count(*) \
-     FROM found f LEFT JOIN pg_class c ON c.oid::bigint = f.relation LEFT JOIN pg_namespace n ON n.oid = c.relnamespace \
+     FROM found f LEFT JOIN pg_class c ON c.oid::bigint = f.relation \
+     LEFT JOIN pg_namespace n ON n.oid = c.relnamespace \
      WHERE f.kind <> 79 AND f.xid NOT IN (TABLE applied) AND n.nspname::text IS DISTINCT FROM $4 \
-       AND NOT EXISTS (SELECT FROM jsonb_to_recordset($6::text::jsonb) AS r(relation bigint, since pg_lsn, until pg_lsn) \
+       AND NOT EXISTS (SELECT FROM jsonb_to_recordset($6::text::jsonb) AS r(relation bigint, since pg_lsn, \
+         until pg_lsn) \
          WHERE r.relation = f.relation AND f.lsn BETWEEN r.since AND r.until) \
      GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5"
 );

@@ -22,13 +22,16 @@ const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \
     EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1), datconnlimit = 0 \
     FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1";
 
-const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
+const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class \
+      WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
     UNION ALL SELECT FROM pg_largeobject_metadata)";
 
 /// The rows of table `ddl` for an open gap, and for tables that this cluster could not publish or that are known to
 /// differ (`report_unpublished` and `task_done`).
-const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' AND NOT facts ? 'is_skip' OR tag = 'RESYNC' AND outcome <> 'pending' \
-      AND (facts ->> 'step' = 'comparing' OR (facts ->> 'since' = '0/0' OR facts ? 'was_unpublished') AND facts ->> 'released' IS NULL)) \
+const UNSETTLED: &str = "outcome <> 'done' AND (tag = 'GAP' AND NOT facts ? 'is_skip' OR tag = 'RESYNC' \
+      AND outcome <> 'pending' \
+      AND (facts ->> 'step' = 'comparing' OR (facts ->> 'since' = '0/0' OR facts ? 'was_unpublished') \
+        AND facts ->> 'released' IS NULL)) \
     OR tag = 'INSERT' AND outcome IS NULL";
 
 /// What cannot be inspected is part of the result, and hides nothing else.

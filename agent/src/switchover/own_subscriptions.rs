@@ -217,7 +217,8 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
     // One message is one transaction.
     let statements = format!(
         "ALTER SUBSCRIPTION {} ENABLE; UPDATE pg_subscription s SET subenabled = true FROM pg_database d \
-         WHERE d.oid = s.subdbid AND d.datname IN ({}) AND s.subname = {} AND s.subslotname IS NOT NULL AND NOT s.subenabled",
+         WHERE d.oid = s.subdbid AND d.datname IN ({}) AND s.subname = {} AND s.subslotname IS NOT NULL \
+           AND NOT s.subenabled",
         ident(name),
         names.join(", "),
         literal(name)

@@ -39,7 +39,8 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
         )
     };
     let own = format!(
-        "(SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname = {} AND d.datname = current_database())",
+        "(SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+           WHERE s.subname = {} AND d.datname = current_database())",
         literal(name)
     );
     let rows = format!(
@@ -47,7 +48,8 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
     );
     let copy = async {
         let refresh = format!(
-            "SET LOCAL lock_timeout = '1s'; DELETE FROM {rows}; INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate) \
+            "SET LOCAL lock_timeout = '1s'; DELETE FROM {rows}; \
+             INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate) \
              SELECT {own}, oid, 'r' FROM pg_class WHERE relkind = 'S' AND relpersistence = 'p' \
              AND relnamespace IS DISTINCT FROM to_regnamespace({}); ALTER SUBSCRIPTION {} REFRESH SEQUENCES",
             literal(&ident(&view.cluster.tag)),
@@ -63,7 +65,8 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
         tracing::warn!(%error, "the server did not copy the sequences; the agent sets all of them");
     }
     let end = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_subscription WHERE subid = {own} AND worker_type = 'sequence synchronization'"
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_subscription \
+         WHERE subid = {own} AND worker_type = 'sequence synchronization'"
     );
     // A worker locks the rows that it started with. One that starts after their removal finds nothing to
     // copy.

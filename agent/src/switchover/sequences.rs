@@ -39,8 +39,10 @@ fn qualified_name(sequence: &SequenceState) -> String {
 /// Lists all permanent sequences, without their positions. Leaves out those of the system and of pgleap, and
 /// includes those of extensions.
 async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)>> {
-    let sql = "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, s.seqstart, s.seqcycle, \
-               s.seqcache FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
+    let sql = "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, s.seqstart, \
+        s.seqcycle, \
+               s.seqcache FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid \
+               JOIN pg_namespace n ON n.oid = c.relnamespace \
                WHERE c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
                AND n.nspname::text <> $1 ORDER BY c.oid";
     let rows = database.session.query(sql, &[&tag]).await;
@@ -67,7 +69,8 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
 
 /// Differs after every change of a table, sequence or schema, and costs a fraction of reading them. It also
 /// differs after some other changes (TRUNCATE, VACUUM FREEZE).
-const VERSIONS: &str = "SELECT (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_class WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't') || ' ' || \
+const VERSIONS: &str = "SELECT (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_class \
+      WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't') || ' ' || \
     (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_sequence) || ' ' || \
     (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_namespace)";
 
@@ -95,7 +98,8 @@ const BY_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, s.last_value, s.is_called 
     FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n), pg_get_sequence_data(k.oid::regclass) AS s";
 /// Before PostgreSQL 18, the function knows only sequences that were used since they were created or
 /// restarted.
-const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_value(k.oid::regclass), true FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
+const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_value(k.oid::regclass), true \
+    FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
 
 impl Reader {
     /// Lists the sequences and prepares the statements.
@@ -284,7 +288,8 @@ impl Writer {
         let Reader { sequences: listed, positions: present, versions, .. } =
             Reader::prepare(view, database).await?;
         // Settle brings all of them to the disk at once.
-        let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', true) \
+        let sql = "SELECT count(setval(t.oid::regclass, t.value, t.called)), set_config('synchronous_commit', 'off', \
+              true) \
                    FROM unnest($1::oid[], $2::int8[], $3::bool[]) AS t(oid, value, called)";
         let context =
             || format!("could not prepare to set the sequences in database \"{}\"", database.facts.database);
@@ -389,7 +394,8 @@ async fn has_recent_ddl(view: &View, database: &Database) -> Result<bool> {
         return Ok(false);
     }
     let sql = format!(
-        "SELECT FROM {}.ddl WHERE outcome = 'done' AND tag ~ '^(CREATE|ALTER|DROP) ' AND at > now() - interval '5 min' LIMIT 1",
+        "SELECT FROM {}.ddl WHERE outcome = 'done' AND tag ~ '^(CREATE|ALTER|DROP) ' \
+         AND at > now() - interval '5 min' LIMIT 1",
         ident(&view.cluster.tag)
     );
     Ok(database.session.execute(&sql, &[]).await.with_context(|| "could not check for recent DDL")? > 0)

@@ -17,10 +17,13 @@ use crate::replication::view::View;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the standbys that are behind, by the server's own rules (slot.c, `StandbySlotsHaveCaughtup`).
-const LAGGING_STANDBYS: &str = "WITH own AS (SELECT 1 FROM pg_replication_slots WHERE slot_name::text = ANY ($1) AND failover), \
-     named AS (SELECT DISTINCT name FROM regexp_split_to_table(current_setting('synchronized_standby_slots'), '[\\s,\"]+') AS name WHERE name <> '') \
+const LAGGING_STANDBYS: &str = "WITH own AS (SELECT 1 FROM pg_replication_slots \
+      WHERE slot_name::text = ANY ($1) AND failover), \
+     named AS (SELECT DISTINCT name FROM regexp_split_to_table(current_setting('synchronized_standby_slots'), \
+       '[\\s,\"]+') AS name WHERE name <> '') \
      SELECT n.name FROM named n LEFT JOIN pg_replication_slots s ON s.slot_name::text = n.name \
-     WHERE EXISTS (SELECT FROM own) AND (s.slot_type = 'physical' AND s.restart_lsn >= $2::text::pg_lsn) IS NOT TRUE ORDER BY 1";
+     WHERE EXISTS (SELECT FROM own) AND (s.slot_type = 'physical' AND s.restart_lsn >= $2::text::pg_lsn) IS NOT TRUE \
+     ORDER BY 1";
 
 /// Waits until the server can read and move this primary's own slots up to a position.
 pub(super) async fn wait(view: &View, sessions: &Sessions, position: Lsn) -> Result<()> {

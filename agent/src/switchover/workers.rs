@@ -89,8 +89,13 @@ pub(super) fn wake(postmaster: i32, workers: &[i32]) -> bool {
 
 /// The position after the last transaction that any worker has applied.
 pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
-    let row =
-        session.fetch_one("SELECT (array_agg(local_lsn ORDER BY local_lsn DESC NULLS LAST))[1]::text AS lsn FROM pg_replication_origin_status", &[]).await;
+    let row = session
+        .fetch_one(
+            "SELECT (array_agg(local_lsn ORDER BY local_lsn DESC NULLS LAST))[1]::text AS lsn \
+            FROM pg_replication_origin_status",
+            &[],
+        )
+        .await;
     sql::lsn(&row.with_context(|| "could not read the last applied position")?, "lsn")
 }
 

@@ -122,6 +122,9 @@ fn code_that_an_apply_worker_runs_is_found() {
         );
         assert_eq!(server.sql("app", CODE_AUTHORS), "PUBLIC\nclient\n");
         let expected = names.map(|name| format!("{name}(integer) (owner client)\n"));
-        assert_eq!(server.sql("app", APPLIED_FUNCTIONS), expected[..3].concat());
+        assert_eq!(
+            server.sql("app", &pgleap_common::pg_version::PgVersion(15).sql(APPLIED_FUNCTIONS)),
+            expected[..3].concat()
+        );
     });
 }

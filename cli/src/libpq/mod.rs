@@ -122,7 +122,8 @@ impl Login {
                 .await
                 .with_context(context)?
                 .with_context(context)?;
-        let sql = "SELECT pg_catalog.current_setting('transaction_read_only'), pg_catalog.current_setting('search_path')";
+        let sql = "SELECT pg_catalog.current_setting('transaction_read_only'), \
+            pg_catalog.current_setting('search_path')";
         if !session
             .query_typed(sql, &[])
             .await

@@ -37,7 +37,8 @@ impl Pooler {
         let query = settings
             .get("auth_query")
             .map_or("SELECT FROM pg_catalog.pg_authid WHERE rolname = $1", String::as_str);
-        let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname::text = coalesce($1, datname::text) AND NOT datistemplate";
+        let sql = "SELECT datname::text FROM pg_database \
+            WHERE datallowconn AND datname::text = coalesce($1, datname::text) AND NOT datistemplate";
         for row in member
             .session
             .query(sql, &[&settings.get("auth_dbname")])

@@ -19,10 +19,13 @@ use super::{DIRECTORY, Input, Way, clients, patroni_file, refusal};
 const PORT_RANGE: usize = 100;
 
 /// Digests of the rules and of the settings outside Patroni's own file, and the settings that `ALTER SYSTEM` overrides in it.
-const FILES: &str = "WITH f AS (SELECT lower(name) AS name, setting, applied, sourcefile = current_setting('config_file') AS managed \
+const FILES: &str = "WITH f AS (SELECT lower(name) AS name, setting, applied, \
+      sourcefile = current_setting('config_file') AS managed \
       FROM pg_file_settings WHERE name !~ '^(data_directory|primary_|recovery_|restore_command)') \
-    SELECT (SELECT encode(sha256(textsend(array_agg((type, database, user_name, address, netmask, auth_method))::text)), 'hex') FROM pg_hba_file_rules), \
-      (SELECT encode(sha256(textsend(array_agg((name, setting) ORDER BY name)::text)), 'hex') FROM f WHERE applied AND NOT managed), \
+    SELECT (SELECT encode(sha256(textsend(array_agg((type, database, user_name, address, netmask, \
+      auth_method))::text)), 'hex') FROM pg_hba_file_rules), \
+      (SELECT encode(sha256(textsend(array_agg((name, setting) ORDER BY name)::text)), 'hex') FROM f \
+        WHERE applied AND NOT managed), \
       (SELECT string_agg(name, ', ') FROM f JOIN f AS own USING (name) JOIN pg_settings s USING (name) \
         WHERE f.applied AND NOT f.managed AND own.managed AND own.setting <> f.setting AND source <> 'command line')";
 
@@ -87,8 +90,10 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         Vec::from_iter(poolers.iter().flat_map(|pooler| &pooler.local_auth_users).map(String::as_str));
     needed.push("pg_read_all_data");
     // Membership in a powerful role would give more than the right to read, which a replication role has anyway.
-    let lacking = "SELECT rolname::text FROM pg_roles r WHERE rolname::text = ANY ($1) AND NOT pg_has_role($2, r.oid, 'MEMBER') \
-        AND NOT EXISTS (SELECT FROM pg_roles s WHERE (s.rolsuper OR s.rolcreaterole) AND pg_has_role(r.oid, s.oid, 'MEMBER'))";
+    let lacking = "SELECT rolname::text FROM pg_roles r \
+        WHERE rolname::text = ANY ($1) AND NOT pg_has_role($2, r.oid, 'MEMBER') \
+        AND NOT EXISTS (SELECT FROM pg_roles s \
+          WHERE (s.rolsuper OR s.rolcreaterole) AND pg_has_role(r.oid, s.oid, 'MEMBER'))";
     let grants = member
         .session
         .query(lacking, &[&needed, &config.replicator])

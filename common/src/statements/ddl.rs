@@ -69,10 +69,13 @@ fn scripts() -> String {
 }
 
 /// The settings of every function that is called from outside. The other functions rely on them.
-const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on SET array_nulls = on \
+const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on \
+    SET array_nulls = on \
     SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off SET jit = off \
-    @generic_plans(SET) SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' SET \"DateStyle\" = 'ISO, YMD' \
-    SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' SET xmloption = 'content'";
+    @generic_plans(SET) SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' \
+    SET \"DateStyle\" = 'ISO, YMD' \
+    SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' \
+    SET xmloption = 'content'";
 
 /// For functions that write statements for the other major version, which has other keywords.
 const PORTABLE: &str = "SET quote_all_identifiers = on";

@@ -49,13 +49,15 @@ FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamesp
 CROSS JOIN LATERAL (SELECT current_setting('server_version_num')::int >= 180000 AND EXISTS (
   SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> '') AS generated) g
 CROSS JOIN LATERAL (
-  SELECT coalesce(bool_or(i.indisprimary), false) AS is_primary, coalesce(bool_or(i.indisreplident), false) AS is_identity
+  SELECT coalesce(bool_or(i.indisprimary), false) AS is_primary, \
+    coalesce(bool_or(i.indisreplident), false) AS is_identity
   FROM pg_catalog.pg_index i
   WHERE i.indrelid = c.oid AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL
     AND NOT (g.generated AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
       AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))) k
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
-  AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated ELSE false END";
+  AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated \
+  ELSE false END";
 
 const FUNCTION_OPTIONS: &str =
     "LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on";
@@ -65,7 +67,8 @@ fn after_ddl(publication: &str) -> String {
     let marks = ident(super::schema_of(publication));
     let schema = ident(&schema(publication));
     format!(
-        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
+        "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} \
+         SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
   IF to_regproc('{marks}.is_restored') IS NOT NULL THEN
@@ -73,7 +76,8 @@ BEGIN
   END IF;
   IF tg_tag IN ({TABLE_TAGS}) THEN
     changed := ARRAY(WITH RECURSIVE touched AS (
-      SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'
+      SELECT objid FROM pg_event_trigger_ddl_commands() \
+      WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'
       UNION SELECT i.inhrelid FROM touched JOIN pg_inherits i ON i.inhparent = objid) SELECT objid FROM touched);
   ELSE
     changed := ARRAY(SELECT oid FROM {schema}.unusable);
@@ -82,7 +86,8 @@ BEGIN
     BEGIN
       IF t.wanted IS NULL THEN PERFORM {marks}.unpublish(t.oid); ELSE PERFORM {schema}.replace_identity(t.oid); END IF;
     EXCEPTION WHEN OTHERS THEN
-      RAISE WARNING 'pgleap: UPDATE and DELETE fail in table %.%, which is published without a usable replica identity: %',
+      RAISE WARNING 'pgleap: UPDATE and DELETE fail in table %.%, \
+      which is published without a usable replica identity: %',
         t.nspname, t.relname, SQLERRM;
     END;
   END LOOP;
@@ -119,7 +124,8 @@ pub fn functions(publication: &str) -> Vec<String> {
     // These need functions of their own, because SET LOCAL would last until the application's transaction
     // ends.
     let quiet = format!(
-        "{FUNCTION_OPTIONS} SET session_replication_role = replica SET pgleap.local = 'internal' SET lock_timeout = '{LOCK_TIMEOUT}'"
+        "{FUNCTION_OPTIONS} SET session_replication_role = replica SET pgleap.local = 'internal' \
+         SET lock_timeout = '{LOCK_TIMEOUT}'"
     );
     let note = "'^pgleap: replica identity was (.), is (.)\\n?(.*)$'";
     vec![
@@ -130,18 +136,22 @@ BEGIN
   SELECT u.*, c.reltype INTO t FROM {schema}.unusable u JOIN pg_class c ON c.oid = u.oid WHERE u.oid = of_table;
   IF NOT FOUND THEN RETURN; END IF;
   IF t.wanted IS NULL THEN RAISE 'it has generated columns, and no primary key without them'; END IF;
-  EXECUTE format('ALTER TABLE %I.%I REPLICA IDENTITY %s', t.nspname, t.relname, CASE t.wanted WHEN 'f' THEN 'FULL' ELSE 'DEFAULT' END);
+  EXECUTE format('ALTER TABLE %I.%I REPLICA IDENTITY %s', t.nspname, t.relname, CASE t.wanted WHEN 'f' THEN 'FULL' \
+    ELSE 'DEFAULT' END);
   comment := obj_description(t.reltype, 'pg_type');
   noted := regexp_match(comment, {note});
-  EXECUTE format('COMMENT ON TYPE %I.%I IS %L', t.nspname, t.relname, concat_ws(E'\\n', format('pgleap: replica identity was %s, is %s',
-    coalesce(noted[1], t.present::text), t.wanted), nullif(CASE WHEN noted IS NULL THEN comment ELSE noted[3] END, '')));
+  EXECUTE format('COMMENT ON TYPE %I.%I IS %L', t.nspname, t.relname, \
+    concat_ws(E'\\n', format('pgleap: replica identity was %s, is %s',
+    coalesce(noted[1], t.present::text), t.wanted), nullif(CASE WHEN noted IS NULL THEN comment ELSE noted[3] END, \
+    '')));
 END $$"
         ),
         format!(
             "CREATE FUNCTION {schema}.give_identity_back(of_table oid) RETURNS void {quiet} AS $$
 DECLARE t record; noted text[];
 BEGIN
-  SELECT c.relname, c.relreplident, c.reltype, n.nspname INTO t FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = of_table;
+  SELECT c.relname, c.relreplident, c.reltype, n.nspname INTO t FROM pg_class c \
+  JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = of_table;
   noted := regexp_match(obj_description(t.reltype, 'pg_type'), {note});
   IF noted IS NULL THEN RETURN; END IF;
   -- First, because the event trigger may replace the identity again, and record that.
@@ -169,7 +179,8 @@ pub fn create(version: PgVersion, publication: &str) -> Vec<String> {
     statements.extend([
         format!("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC"),
         format!(
-            "CREATE EVENT TRIGGER {trigger} ON ddl_command_end WHEN TAG IN ({TABLE_TAGS}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
+            "CREATE EVENT TRIGGER {trigger} ON ddl_command_end \
+             WHEN TAG IN ({TABLE_TAGS}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
         ),
         // Fire also where tables are created with session_replication_role = replica.
         format!("ALTER EVENT TRIGGER {trigger} ENABLE ALWAYS"),
@@ -196,8 +207,10 @@ pub fn drop_schema(publication: &str) -> String {
 /// The tables whose identity was replaced: `oid`, and the name as text.
 pub const REPLACED: &str = "\
 SELECT c.oid, n.nspname || '.' || c.relname FROM pg_catalog.pg_description d
-JOIN pg_catalog.pg_class c ON c.reltype = d.objoid AND c.relkind = 'r' JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE d.classoid = 'pg_catalog.pg_type'::pg_catalog.regclass AND d.objsubid = 0 AND d.description ^@ 'pgleap: replica identity was '
+JOIN pg_catalog.pg_class c ON c.reltype = d.objoid AND c.relkind = 'r' \
+JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+WHERE d.classoid = 'pg_catalog.pg_type'::pg_catalog.regclass AND d.objsubid = 0 \
+  AND d.description ^@ 'pgleap: replica identity was '
 ORDER BY 2";
 
 /// Gives one table (parameter 1 is its OID) a usable identity.

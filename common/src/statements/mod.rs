@@ -32,8 +32,10 @@ pub fn schema_of(publication: &str) -> &str {
 pub fn drop_publication(name: &str) -> String {
     format!(
         "SELECT FROM pg_publication WHERE pubname = {0} FOR UPDATE; \
-         WITH gone AS (DELETE FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = {0}) RETURNING oid) \
-         DELETE FROM pg_depend USING gone WHERE classid = 'pg_publication_rel'::regclass AND objid = gone.oid; DROP PUBLICATION IF EXISTS {1}",
+         WITH gone AS (DELETE FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM pg_publication \
+           WHERE pubname = {0}) RETURNING oid) \
+         DELETE FROM pg_depend USING gone WHERE classid = 'pg_publication_rel'::regclass AND objid = gone.oid; \
+         DROP PUBLICATION IF EXISTS {1}",
         literal(name).trim_start(),
         ident(name)
     )
@@ -158,15 +160,18 @@ impl Subscription<'_> {
 
 /// The tables of the session's database that are published once it has a publication for all tables. Without
 /// the working tables of pg_repack, which are not replicated.
-pub const PUBLISHABLE: &str = "SELECT c.oid, n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND NOT (n.nspname = 'repack' AND c.relname ~ '^(log|table)_[0-9]+$')";
+pub const PUBLISHABLE: &str = "SELECT c.oid, n.nspname::text, c.relname::text FROM pg_class c \
+    JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 \
+      AND NOT (n.nspname = 'repack' AND c.relname ~ '^(log|table)_[0-9]+$')";
 
 /// Adds all tables of the session's database to a subscription, without copying them. Only for one that has
 /// skipped no change yet.
 pub fn follow_tables(subscription: &str) -> String {
     format!(
         "INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn) SELECT s.oid, t.oid, 'r', '0/0' \
-         FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid CROSS JOIN LATERAL (SELECT p.oid FROM ({PUBLISHABLE}) AS p \
+         FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         CROSS JOIN LATERAL (SELECT p.oid FROM ({PUBLISHABLE}) AS p \
          EXCEPT SELECT r.srrelid FROM pg_subscription_rel r WHERE r.srsubid = s.oid) AS t \
          WHERE s.subname::text = {} AND d.datname = current_database()",
         literal(subscription)

@@ -129,8 +129,10 @@ impl Activity {
 }
 
 /// The type is read as bytes, because pg_partman 4 leaves that of its workers uninitialized.
-const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), coalesce(datname::text, ''), \
-    coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, @leader_pid(pg_stat_activity), \
+const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), \
+    coalesce(datname::text, ''), \
+    coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, \
+    @leader_pid(pg_stat_activity), \
     backend_xid IS NOT NULL, coalesce(host(client_addr), '') FROM pg_stat_activity WHERE pid IS NOT NULL";
 
 /// Prepares the statements of [`evict`].

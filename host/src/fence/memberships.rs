@@ -32,7 +32,8 @@ pub async fn remember(state_dir: &Path, operation: &str, node: &Node, session: &
     let file = super::hba_file_of(session).await?;
     let rules = hba::expanded(&file.original()?, hba::beside(file.path()), node.major)?;
     let names = hba::questions(&rules.text, node.major);
-    let sql = "SELECT array_agg(rolname::text) FILTER (WHERE rolsuper OR rolreplication), array_agg('+' || rolname) FROM pg_roles";
+    let sql = "SELECT array_agg(rolname::text) FILTER (WHERE rolsuper OR rolreplication), array_agg('+' || rolname) \
+        FROM pg_roles";
     let row = session.query_one(sql, &[]).await.with_context(|| "could not list the roles")?;
     let (roles, groups): (Vec<String>, Vec<String>) = (row.get(0), row.get(1));
     let answers = resolve(session, &roles, &[groups, names.clone()].concat()).await?;
@@ -64,7 +65,8 @@ pub fn of_stopped(state_dir: &Path, operation: &str, node: &Node, rules: &str) -
 /// a member of every role, but in this file only granted memberships count (hba.c, `is_member`). The server
 /// evaluates the regular expressions here as it does in the file.
 async fn resolve(session: &Session, roles: &[String], names: &[String]) -> Result<Answers> {
-    let sql = "WITH RECURSIVE asked AS (SELECT r.role, n.name FROM unnest($1::text[]) AS r(role), unnest($2::text[]) AS n(name)), \
+    let sql = "WITH RECURSIVE asked AS (SELECT r.role, n.name \
+          FROM unnest($1::text[]) AS r(role), unnest($2::text[]) AS n(name)), \
                up(role, oid) AS ( \
                  SELECT rolname::text, oid FROM pg_roles WHERE rolname::text = ANY ($1) \
                  UNION SELECT up.role, m.roleid FROM up JOIN pg_auth_members m ON m.member = up.oid) \

@@ -146,7 +146,8 @@ pub async fn state_by(session: &Session) -> Result<State> {
 /// Also returns the named columns of a query with one row. It is one statement, because several tasks poll this.
 pub async fn state_with(session: &Session, query: &str) -> Result<(State, tokio_postgres::Row)> {
     let sql = format!(
-        "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * FROM ({}) AS s, ({query}) AS more) AS server",
+        "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * \
+           FROM ({}) AS s, ({query}) AS more) AS server",
         read_only::SETTINGS,
         apply::LOADED,
         schedulers::SCHEDULER_SETTINGS

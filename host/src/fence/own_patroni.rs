@@ -20,7 +20,8 @@ use crate::pg::hba::{AllowedClients, OwnPatroni};
 const APPLICATION_NAMES: [&str; 3] = ["Patroni", "Patroni heartbeat", "Patroni restapi"];
 
 /// The superusers among these sessions, and whether one of them came over TCP.
-const SESSIONS: &str = "SELECT usename::text, bool_or(client_addr IS NOT NULL) FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid \
+const SESSIONS: &str = "SELECT usename::text, bool_or(client_addr IS NOT NULL) FROM pg_stat_activity \
+    JOIN pg_roles r ON r.oid = usesysid \
     WHERE r.rolsuper AND application_name = ANY ($1) GROUP BY 1 ORDER BY 1";
 
 /// Finds Patroni's roles by its sessions on a running node, and by the file of a Patroni that will take the

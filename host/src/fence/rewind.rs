@@ -37,11 +37,14 @@ const ROLES: &str = "WITH dedicated AS (SELECT oid FROM pg_roles WHERE rolcanlog
           JOIN pg_roles a ON a.oid = r.oid OR NOT r.rolsuper AND pg_has_role(r.oid, a.oid, 'MEMBER') \
         WHERE (c.relkind IN ('r', 'p') OR c.relkind = 'v' AND NOT r.rolsuper) \
           AND n.nspname !~ '^(pg_|pgleap_[0-9a-f]{6}|information_schema$)' \
-          AND (has_any_column_privilege(a.oid, c.oid, 'INSERT, UPDATE') OR has_table_privilege(a.oid, c.oid, 'DELETE, TRUNCATE')) \
-          AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) \
+          AND (has_any_column_privilege(a.oid, c.oid, 'INSERT, UPDATE') \
+            OR has_table_privilege(a.oid, c.oid, 'DELETE, TRUNCATE')) \
+          AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid \
+            AND deptype = 'e')) \
       AND NOT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_database d ON d.oid = s.setdatabase \
         WHERE s.setrole = r.oid AND d.datname = current_database() \
-          AND s.setconfig::text LIKE '%default_transaction_read_only=%' AND s.setconfig::text NOT LIKE '%pgleap.closed=%') \
+          AND s.setconfig::text LIKE '%default_transaction_read_only=%' \
+          AND s.setconfig::text NOT LIKE '%pgleap.closed=%') \
     ORDER BY 1";
 
 /// The timelines in the response to `GET /cluster`.

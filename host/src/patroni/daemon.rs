@@ -135,7 +135,8 @@ impl<'n> Daemon<'n> {
     /// (its `ConfigHandler.CMDLINE_OPTIONS`), and pgleap does not.
     async fn has_started_the_server(&self) -> Result<bool> {
         let session = sql::connect_any(self.node).await?;
-        let sql = "SELECT source = 'command line' AND setting = $1 FROM pg_catalog.pg_settings WHERE name = 'cluster_name'";
+        let sql = "SELECT source = 'command line' AND setting = $1 FROM pg_catalog.pg_settings \
+            WHERE name = 'cluster_name'";
         let row = session.query_one(sql, &[&self.patroni.scope]).await;
         let row =
             row.with_context(|| format!("could not check whether Patroni started node {}", self.node.name))?;

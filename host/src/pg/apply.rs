@@ -27,7 +27,8 @@ const RECOVERED_AFTER_US: i64 = 60_000_000;
 
 const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subenabled AS enabled, \
     coalesce(s.subslotname::text, '') AS slot, o.remote_lsn::text AS remote, \
-    EXISTS (SELECT 1 FROM pg_stat_subscription w WHERE w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL) AS running \
+    EXISTS (SELECT 1 FROM pg_stat_subscription w WHERE w.subid = s.oid AND w.relid IS NULL \
+      AND w.pid IS NOT NULL) AS running \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
     WHERE s.subname::text = $1 AND (s.subenabled OR s.subslotname IS NOT NULL) ORDER BY 2";

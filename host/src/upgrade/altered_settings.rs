@@ -75,9 +75,11 @@ pub async fn apply(session: &Session, change: &Change, major: u32) -> Result<Out
 async fn own(session: &Session, name: &str) -> Result<LocalSetting> {
     let sql = "SELECT (SELECT context FROM pg_settings WHERE lower(name) = lower($1)), \
         (SELECT setting FROM entries WHERE auto ORDER BY seqno DESC LIMIT 1), \
-        (SELECT format('%s, line %s', sourcefile, sourceline) FROM entries WHERE NOT auto ORDER BY seqno DESC LIMIT 1), \
+        (SELECT format('%s, line %s', sourcefile, sourceline) FROM entries WHERE NOT auto \
+          ORDER BY seqno DESC LIMIT 1), \
         (SELECT setting FROM entries WHERE NOT auto ORDER BY seqno DESC LIMIT 1)";
-    let entries = "WITH entries AS (SELECT *, sourcefile = current_setting('data_directory') || '/postgresql.auto.conf' AS auto \
+    let entries = "WITH entries AS (SELECT *, sourcefile = current_setting('data_directory') \
+          || '/postgresql.auto.conf' AS auto \
         FROM pg_file_settings WHERE lower(name) = lower($1))";
     let row = session.query_one(&format!("{entries} {sql}"), &[&name]).await;
     let row = row.with_context(|| format!("could not read setting \"{name}\""))?;

@@ -13,7 +13,8 @@ const NAMES: [&str; 6] =
 /// Each of them in that file: whether the server has the same value without it, and the value in the other files.
 const OVERRIDES: &str = "WITH entries AS (SELECT lower(name) AS name, setting, seqno, \
       sourcefile LIKE '%/postgresql.auto.conf' AS auto FROM pg_file_settings) \
-    SELECT s.name, s.source = 'command line' OR s.setting IS NOT DISTINCT FROM other.setting, coalesce(other.setting, '') \
+    SELECT s.name, s.source = 'command line' OR s.setting IS NOT DISTINCT FROM other.setting, \
+      coalesce(other.setting, '') \
     FROM pg_settings s LEFT JOIN LATERAL \
       (SELECT e.setting FROM entries e WHERE e.name = s.name AND NOT auto ORDER BY seqno DESC LIMIT 1) other ON true \
     WHERE s.name = ANY ($1) AND s.name IN (SELECT name FROM entries WHERE auto) \

@@ -35,7 +35,8 @@ WITH calls AS (
   WHERE d.classid = 'pg_attrdef'::regclass AND d.refclassid = 'pg_proc'::regclass)
 SELECT format('%I.%I', n.nspname, c.relname), pg_get_userbyid(c.relowner)::text, string_agg(DISTINCT u.what, ', '),
        ARRAY(SELECT a.attname::text FROM pg_attribute a
-             WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' ORDER BY a.attnum),
+             WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' \
+             ORDER BY a.attnum),
        ARRAY(SELECT format_type(a.atttypid, a.atttypmod) FROM pg_attribute a
              WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' ORDER BY a.attnum)
 FROM calls u JOIN pg_class c ON c.oid = u.relation AND c.relkind = 'r' AND c.relpersistence = 'p'

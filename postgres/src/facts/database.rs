@@ -32,7 +32,8 @@ pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
     // The columns differ between majors (datlocprovider and datcollversion since 15, daticulocale 15-16,
     // datlocale since 17). So the row is read as JSON, in which a missing column is simply absent.
     let statement = format!(
-        "SELECT to_jsonb(d) - 'datacl' - 'datname' || jsonb_build_object('oid', d.oid), pg_encoding_to_char(d.encoding)::text, \
+        "SELECT to_jsonb(d) - 'datacl' - 'datname' || jsonb_build_object('oid', d.oid), \
+         pg_encoding_to_char(d.encoding)::text, \
                 coalesce(CASE WHEN has_database_privilege(d.oid, 'CONNECT') THEN pg_database_size(d.oid) END, 0), \
          {actual_version}, replace(d.datname::text, chr(92), repeat(chr(92), 2))::bytea \
          FROM pg_catalog.pg_database d ORDER BY d.datname"
@@ -127,7 +128,8 @@ async fn collations(session: &Session) -> Result<Vec<CollationVersion>> {
 
 const COUNTS: &str = "\
 SELECT count(*) FILTER (WHERE c.relkind = 'r'), count(*) FILTER (WHERE c.relkind = 'S'),
-       count(*) FILTER (WHERE c.relkind = 'm'), (SELECT count(*) FROM pg_catalog.pg_largeobject_metadata), current_setting('is_superuser')::boolean
+       count(*) FILTER (WHERE c.relkind = 'm'), (SELECT count(*) FROM pg_catalog.pg_largeobject_metadata), \
+       current_setting('is_superuser')::boolean
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname NOT IN ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_toast'
   AND c.relpersistence <> 't'";
@@ -153,9 +155,11 @@ SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L%s%s)
   left(p.pubname, 56) || '_listed', CASE WHEN current_setting('server_version_num')::int >= 150000
     THEN (SELECT 'FOR TABLES IN SCHEMA ' || string_agg(quote_ident(nspname), ', ' ORDER BY nspname) FROM pg_namespace
       WHERE nspname !~ '^(pg_|pgleap_|information_schema$)')
-    ELSE (SELECT 'FOR TABLE ' || string_agg(format('ONLY %I.%I', schemaname, tablename), ', ') FROM pg_publication_tables t
+    ELSE (SELECT 'FOR TABLE ' || string_agg(format('ONLY %I.%I', schemaname, tablename), ', ') \
+      FROM pg_publication_tables t
       WHERE t.pubname = p.pubname AND schemaname !~ '^pgleap_') END,
-  concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE WHEN pubdelete THEN 'delete' END,
+  concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE \
+    WHEN pubdelete THEN 'delete' END,
     CASE WHEN pubtruncate THEN 'truncate' END), CASE WHEN @pubviaroot(p) THEN ', publish_via_partition_root = true' END,
   CASE WHEN to_jsonb(p) ->> 'pubgencols' = 's' THEN ', publish_generated_columns = stored' END), false
 FROM pg_publication p WHERE puballtables AND pubname !~ '^pgleap_' ORDER BY 1";
@@ -167,15 +171,19 @@ WHERE d.datname = current_database() ORDER BY 1";
 /// Unlogged tables that refer to logged ones. TRUNCATE ... CASCADE of the logged table is replicated without
 /// CASCADE and without the unlogged table (worker.c, `apply_handle_truncate`).
 const UNLOGGED_REFERENCES: &str = "\
-SELECT DISTINCT format('%I.%I refers to %I.%I', n.nspname, c.relname, pn.nspname, p.relname) FROM pg_catalog.pg_constraint f
-JOIN pg_catalog.pg_class c ON c.oid = f.conrelid AND c.relpersistence = 'u' JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-JOIN pg_catalog.pg_class p ON p.oid = f.confrelid AND p.relpersistence = 'p' JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace
+SELECT DISTINCT format('%I.%I refers to %I.%I', n.nspname, c.relname, pn.nspname, p.relname) \
+FROM pg_catalog.pg_constraint f
+JOIN pg_catalog.pg_class c ON c.oid = f.conrelid AND c.relpersistence = 'u' \
+JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+JOIN pg_catalog.pg_class p ON p.oid = f.confrelid AND p.relpersistence = 'p' \
+JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace
 WHERE f.contype = 'f' ORDER BY 1";
 
 /// Tables with generated columns whose every key contains one of them. From 18 on nothing can be their
 /// replica identity (publicationcmds.c, `pub_contains_invalid_column`).
 const GENERATED_IDENTITY: &str = "\
-SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+SELECT format('%I.%I', n.nspname, c.relname) FROM pg_catalog.pg_class c \
+JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> '')
   AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
@@ -199,8 +207,10 @@ WITH RECURSIVE holds (part, whole) AS @materialized() (
 refused AS (
   SELECT t.oid FROM pg_catalog.pg_type t JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
   WHERE n.nspname = 'pg_catalog' AND (t.typname IN
-      ('regcollation', 'regconfig', 'regdictionary', 'regnamespace', 'regoper', 'regoperator', 'regproc', 'regprocedure')
-      OR t.typname IN ('abstime', 'reltime', 'tinterval') OR t.typname = 'aclitem' AND current_setting('server_version_num')::int < 160000)
+      ('regcollation', 'regconfig', 'regdictionary', 'regnamespace', 'regoper', 'regoperator', 'regproc', \
+        'regprocedure')
+      OR t.typname IN ('abstime', 'reltime', 'tinterval') OR t.typname = 'aclitem' \
+      AND current_setting('server_version_num')::int < 160000)
     OR t.oid = 'information_schema.sql_identifier'::regtype AND t.typbasetype <> 'name'::regtype
     OR t.typtype = 'c' AND (t.oid < 16384 OR n.nspname = 'information_schema')
   UNION

@@ -135,7 +135,8 @@ SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery(
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
        (SELECT count(*) FROM pg_stat_replication)::int AS senders,
        (SELECT count(*) FROM pg_replication_origin)::int AS origins,
-       coalesce((SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'), '') ~ '(^|\\s)dbname\\s*=' AS names_database,
+       coalesce((SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'), \
+         '') ~ '(^|\\s)dbname\\s*=' AS names_database,
        (SELECT CASE WHEN r.oid = 10 AND r.rolsuper THEN ''
                     WHEN r.oid <> 10 THEN r.rolname || ' is not the role that initdb created (OID 10)'
                     ELSE r.rolname || ' is not a superuser' END
@@ -226,7 +227,8 @@ fn transaction(row: &Row) -> TransactionFacts {
 }
 
 const TABLESPACES: &str = "\
-SELECT spcname::text, oid, pg_tablespace_location(oid), coalesce(CASE WHEN has_tablespace_privilege(oid, 'CREATE') THEN pg_tablespace_size(oid) END, 0)
+SELECT spcname::text, oid, pg_tablespace_location(oid), coalesce(CASE WHEN has_tablespace_privilege(oid, 'CREATE') \
+  THEN pg_tablespace_size(oid) END, 0)
 FROM pg_catalog.pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global') ORDER BY 1";
 
 fn tablespace(row: &Row) -> TablespaceFacts {

@@ -16,20 +16,26 @@ struct Query {
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
 const QUERIES: [Query; 12] = [
-Query { name: "oid-tables", below: 12, sql: "SELECT oid::regclass::text FROM pg_class WHERE relhasoids AND oid >= 16384 AND relpersistence <> 't' ORDER BY 1" },
-Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-              JOIN pg_class c ON c.oid = attrelid WHERE typname IN ('cube', '_cube', 'earth') AND relkind = 'r' ORDER BY 1" },
+Query { name: "oid-tables", below: 12, sql: "SELECT oid::regclass::text FROM pg_class \
+    WHERE relhasoids AND oid >= 16384 AND relpersistence <> 't' ORDER BY 1" },
+Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute \
+    JOIN pg_type t ON t.oid = atttypid
+              JOIN pg_class c ON c.oid = attrelid WHERE typname IN ('cube', '_cube', 'earth') AND relkind = 'r' \
+              ORDER BY 1" },
     Query {
         name: "gin-indexes",
         below: 19,
-        sql: "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam WHERE m.amname = 'gin' AND c.relkind = 'i'
+        sql: "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam \
+            WHERE m.amname = 'gin' AND c.relkind = 'i'
               AND c.relpersistence = 'p' ORDER BY 1",
     },
     Query {
         name: "bpchar-indexes",
         below: 19,
-        sql: "SELECT DISTINCT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam JOIN pg_attribute a ON a.attrelid = c.oid
-              WHERE m.amname = 'btree' AND c.relkind = 'i' AND a.atttypid = 'bpchar'::regtype AND a.atttypmod < 0 ORDER BY 1",
+        sql: "SELECT DISTINCT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam \
+            JOIN pg_attribute a ON a.attrelid = c.oid
+              WHERE m.amname = 'btree' AND c.relkind = 'i' AND a.atttypid = 'bpchar'::regtype AND a.atttypmod < 0 \
+              ORDER BY 1",
     },
     Query {
         name: "trigram-indexes",
@@ -43,7 +49,8 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
         sql: r"SELECT what || ' ' || to_json(name)::text FROM (
                  SELECT 'database', datname::text FROM pg_database UNION ALL SELECT 'role', rolname::text FROM pg_roles
                  UNION ALL SELECT 'tablespace', spcname::text FROM pg_tablespace) AS named(what, name)
-               WHERE name ~ '[\n\r]' AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
+               WHERE name ~ '[\n\r]'
+                 AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
     },
     Query {
         name: "encodings",
@@ -61,13 +68,15 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
         name: "not-null",
         below: 18,
         sql: "SELECT DISTINCT format('%s.%I', c.attrelid::regclass, c.attname) FROM pg_inherits i
-              JOIN pg_attribute c ON c.attrelid = i.inhrelid JOIN pg_attribute p ON p.attrelid = i.inhparent AND p.attname = c.attname
+              JOIN pg_attribute c ON c.attrelid = i.inhrelid JOIN pg_attribute p ON p.attrelid = i.inhparent \
+                AND p.attname = c.attname
               WHERE p.attnum > 0 AND p.attnotnull AND NOT c.attnotnull ORDER BY 1",
     },
     Query {
         name: "conversions",
         below: 14,
-        sql: "SELECT format('%I.%I', n.nspname, c.conname) FROM pg_conversion c JOIN pg_namespace n ON n.oid = c.connamespace
+        sql: "SELECT format('%I.%I', n.nspname, c.conname) FROM pg_conversion c \
+            JOIN pg_namespace n ON n.oid = c.connamespace
               WHERE c.oid >= 16384 ORDER BY 1",
     },
     Query {
@@ -79,12 +88,16 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
         name: "polymorphic-functions",
         below: 14,
         sql: "WITH changed AS (SELECT unnest(ARRAY['array_append(anyarray,anyelement)', 'array_cat(anyarray,anyarray)',
-                'array_prepend(anyelement,anyarray)', 'array_remove(anyarray,anyelement)', 'array_replace(anyarray,anyelement,anyelement)',
-                'array_position(anyarray,anyelement)', 'array_position(anyarray,anyelement,integer)', 'array_positions(anyarray,anyelement)',
+                'array_prepend(anyelement,anyarray)', 'array_remove(anyarray,anyelement)', \
+                'array_replace(anyarray,anyelement,anyelement)',
+                'array_position(anyarray,anyelement)', 'array_position(anyarray,anyelement,integer)', \
+                'array_positions(anyarray,anyelement)',
                 'width_bucket(anyelement,anyarray)']::regprocedure[]) AS function)
-              SELECT 'aggregate ' || a.aggfnoid::oid::regprocedure::text FROM pg_aggregate a JOIN changed ON function IN (a.aggtransfn, a.aggfinalfn)
+              SELECT 'aggregate ' || a.aggfnoid::oid::regprocedure::text FROM pg_aggregate a \
+              JOIN changed ON function IN (a.aggtransfn, a.aggfinalfn)
               WHERE a.aggfnoid::oid >= 16384 AND a.aggtranstype IN ('anyarray'::regtype, 'anyelement'::regtype)
-              UNION SELECT 'operator ' || o.oid::regoperator::text FROM pg_operator o JOIN changed ON function = o.oprcode
+              UNION SELECT 'operator ' || o.oid::regoperator::text FROM pg_operator o \
+              JOIN changed ON function = o.oprcode
               WHERE o.oid >= 16384 AND o.oprleft IN ('anyarray'::regtype, 'anyelement'::regtype) ORDER BY 1",
     },
 ];

@@ -18,12 +18,15 @@ const MEASURING_TIME: Duration = Duration::from_secs(3);
 pub(super) const SLOW_TABLES: &str = "\
 SELECT format('%s (%s)', oid::regclass, reason) FROM (
   SELECT c.oid, n_tup_ins + n_tup_upd + n_tup_del AS changes, CASE
-    WHEN NOT has_key AND relpages > 100 AND n_tup_upd + n_tup_del > 0 THEN 'no key, so an UPDATE or DELETE may scan it for each row'
-    WHEN n_tup_ins + n_tup_upd - n_tup_hot_upd < greatest(100000, sum(n_tup_ins + n_tup_upd + n_tup_del) OVER () / 10) THEN NULL
+    WHEN NOT has_key AND relpages > 100 \
+    AND n_tup_upd + n_tup_del > 0 THEN 'no key, so an UPDATE or DELETE may scan it for each row'
+    WHEN n_tup_ins + n_tup_upd - n_tup_hot_upd < greatest(100000, \
+      sum(n_tup_ins + n_tup_upd + n_tup_del) OVER () / 10) THEN NULL
     WHEN indexes >= 10 THEN indexes || ' indexes'
     WHEN has_gin THEN 'a GIN index' END AS reason
   FROM pg_class c JOIN pg_stat_user_tables ON relid = c.oid, LATERAL (
-    SELECT count(*) AS indexes, bool_or(indisprimary OR indisreplident) IS TRUE AS has_key, bool_or(amname = 'gin') AS has_gin
+    SELECT count(*) AS indexes, bool_or(indisprimary OR indisreplident) IS TRUE AS has_key, \
+      bool_or(amname = 'gin') AS has_gin
     FROM pg_index JOIN pg_class i ON i.oid = indexrelid JOIN pg_am a ON a.oid = i.relam WHERE indrelid = c.oid) AS i
   WHERE relkind = 'r' AND relpersistence = 'p') AS t
 WHERE reason IS NOT NULL ORDER BY changes DESC";

@@ -99,7 +99,14 @@ pub async fn require_intact(server: &Server) -> Result<()> {
         if let Some(found) = server.value(database, include_str!("integrity.sql")).await? {
             bail!("the catalogs of {database} on {} are damaged: {found}", server.name);
         }
-        server.execute(database, AMCHECK).await?;
+        // The available build of 16 has no extensions.
+        if !server
+            .value(database, "SELECT current_setting('server_version')")
+            .await?
+            .is_some_and(|it| it.starts_with("16."))
+        {
+            server.execute(database, AMCHECK).await?;
+        }
     }
     Ok(())
 }

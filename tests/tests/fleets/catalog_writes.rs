@@ -5,14 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::sources;
+
 /// The number of statements for each file and catalog.
 type Writes = BTreeMap<(String, String), usize>;
 
 /// The catalog of each such statement, outside comments and tests.
 fn catalogs(source: &str) -> Vec<&str> {
-    let lines = source.split("#[cfg(test)]\nmod tests").take(1).flat_map(str::lines).map(str::trim);
-    let words: Vec<&str> = lines
-        .filter(|line| !line.starts_with("//") && !line.starts_with("--"))
+    let words: Vec<&str> = sources::code(source)
         .flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '_'))
         .filter(|word| !["", "ONLY", "pg_catalog"].contains(word))
         .collect();
@@ -28,25 +28,11 @@ fn catalogs(source: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Scans the directory `src` of every crate.
-fn in_sources(root: &Path) -> Result<Writes> {
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(root)? {
-        paths.push(entry?.path().join("src"));
-    }
+fn in_sources() -> Result<Writes> {
     let mut found = Writes::new();
-    while let Some(path) = paths.pop() {
-        let name = path.strip_prefix(root)?.display().to_string();
-        if path.is_dir() {
-            for entry in std::fs::read_dir(&path)? {
-                paths.push(entry?.path());
-            }
-        } else if path.extension().is_some_and(|kind| kind == "rs" || kind == "sql")
-            && !name.contains("tests")
-        {
-            for catalog in catalogs(&std::fs::read_to_string(&path)?) {
-                *found.entry((name.clone(), catalog.to_owned())).or_default() += 1;
-            }
+    for (name, text) in sources::under("")? {
+        for catalog in catalogs(&text) {
+            *found.entry((name.clone(), catalog.to_owned())).or_default() += 1;
         }
     }
     Ok(found)
@@ -60,11 +46,11 @@ fn in_documentation(root: &Path) -> Result<Writes> {
         let mut cells = row.split('|').skip(1).map(str::trim);
         let entries = cells.next().with_context(context)?;
         let file = cells.next().with_context(context)?;
-        let directory = if file.starts_with("statements/") { "common/src" } else { "agent/src" };
+        let directory = if file.starts_with("statements/") { "common/src/" } else { "" };
         for entry in entries.split(", ") {
             let (catalog, count) = entry.split_once(" ×").unwrap_or((entry, "1"));
             let count: usize = count.parse().with_context(context)?;
-            *listed.entry((format!("{directory}/{file}"), catalog.to_owned())).or_default() += count;
+            *listed.entry((format!("{directory}{file}"), catalog.to_owned())).or_default() += count;
         }
     }
     Ok(listed)
@@ -73,7 +59,7 @@ fn in_documentation(root: &Path) -> Result<Writes> {
 #[test]
 fn every_catalog_write_is_documented() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let found = in_sources(&root)?;
+    let found = in_sources()?;
     let listed = in_documentation(&root)?;
     ensure!(
         found == listed,

@@ -1,9 +1,10 @@
 //! No deletion bypasses `system/src/deletions.rs`, except those that `deletion_sites.txt` explains.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+
+use crate::sources;
 
 /// The calls and statements that remove or overwrite directories, databases, rows, large objects or a slot's changes.
 const DELETIONS: &str = "remove_dir_all|\"--delete\"|DROP DATABASE |DROP TABLE |DROP SCHEMA |DROP OWNED BY|TRUNCATE |\
@@ -11,32 +12,20 @@ const DELETIONS: &str = "remove_dir_all|\"--delete\"|DROP DATABASE |DROP TABLE |
     DROP_REPLICATION_SLOT|pg_replication_slot_advance|pg_logical_slot_get_";
 
 /// How often each file has one of them, outside comments and tests.
-fn sites(root: &Path) -> Result<BTreeMap<String, usize>> {
-    let mut paths =
-        Vec::from(["agent/src", "cli/src", "common/src", "coordinator/src"].map(|name| root.join(name)));
+fn sites() -> Result<BTreeMap<String, usize>> {
     let mut found = BTreeMap::new();
-    while let Some(path) = paths.pop() {
-        let name = path.strip_prefix(root)?.display().to_string();
-        if path.is_dir() {
-            for entry in std::fs::read_dir(&path)? {
-                paths.push(entry?.path());
-            }
-        } else if path.extension().is_some_and(|kind| kind == "rs" || kind == "sql") && !name.contains("test")
-        {
-            let text = std::fs::read_to_string(&path)?;
-            let lines = text.split("#[cfg(test)]\nmod tests").take(1).flat_map(str::lines).map(str::trim);
-            let code =
-                String::from_iter(lines.filter(|line| !line.starts_with("//") && !line.starts_with("--")));
-            let count: usize = DELETIONS.split('|').map(|call| code.matches(call).count()).sum();
-            found.extend((count > 0).then_some((name, count)));
-        }
+    // The core does no I/O.
+    for (name, text) in sources::under("")?.into_iter().filter(|(name, _)| !name.starts_with("core/")) {
+        let code = String::from_iter(sources::code(&text).map(str::trim));
+        let count: usize = DELETIONS.split('|').map(|call| code.matches(call).count()).sum();
+        found.extend((count > 0).then_some((name, count)));
     }
     Ok(found)
 }
 
 #[test]
 fn no_deletion_bypasses_the_gate() -> Result<()> {
-    let mut found = sites(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?;
+    let mut found = sites()?;
     let mut gone = Vec::new();
     for line in
         include_str!("deletion_sites.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'))

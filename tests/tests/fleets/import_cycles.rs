@@ -1,9 +1,10 @@
-//! The top-level modules of the agent, the command line, the coordinator and the core have no import cycles.
+//! The top-level modules of each crate have no import cycles, and replication does not assume a local server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use anyhow::{Result, ensure};
+
+use crate::sources;
 
 /// Maps each module to the modules that it imports.
 type Modules = BTreeMap<String, BTreeSet<String>>;
@@ -12,30 +13,15 @@ fn first_word(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
 
-/// Returns the import graph of a crate, ignoring comments and tests.
-fn imports(source: &Path) -> Result<Modules> {
+/// Returns the import graph of a directory whose modules are imported with this prefix.
+fn imports(directory: &str, prefix: &str) -> Result<Modules> {
     let mut found = Modules::new();
-    let mut files = vec![source.to_owned()];
-    while let Some(path) = files.pop() {
-        if path.is_dir() {
-            for entry in std::fs::read_dir(&path)? {
-                files.push(entry?.path());
-            }
+    for (name, text) in sources::under(directory)? {
+        let module = first_word(&name[directory.len()..]);
+        if name.contains("properties") || ["lib", "main", "simulation", "golden"].contains(&module.as_str()) {
             continue;
         }
-        let name = path.strip_prefix(source)?.to_string_lossy().into_owned();
-        let module = first_word(&name);
-        if name.contains("test")
-            || name.contains("properties")
-            || ["lib", "main", "simulation", "golden"].contains(&module.as_str())
-        {
-            continue;
-        }
-        let text = std::fs::read_to_string(&path)?;
-        let code = text.split("#[cfg(test)]\nmod tests").take(1).flat_map(str::lines);
-        let uses = code
-            .map(|line| line.split("//").take(1).collect::<String>())
-            .flat_map(|line| line.split("crate::").skip(1).map(first_word).collect::<Vec<_>>());
+        let uses = sources::code(&text).flat_map(|line| line.split(prefix).skip(1).map(first_word));
         let uses: BTreeSet<String> = uses.filter(|other| *other != module).collect();
         found.entry(module).or_default().extend(uses);
     }
@@ -57,12 +43,27 @@ fn cycles(mut modules: Modules) -> Modules {
 
 #[test]
 fn modules_have_no_import_cycles() -> Result<()> {
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    for member in ["agent", "cli", "coordinator", "core"] {
-        let modules = imports(&tests.join("..").join(member).join("src"))?;
-        ensure!(modules.len() > 8, "{member}: {modules:?}");
+    let crates = ["agent/src/", "cli/src/", "coordinator/src/", "core/src/", "host/src/", "system/src/"];
+    let replication = ("agent/src/replication/", "crate::replication::");
+    for (member, prefix) in crates.map(|member| (member, "crate::")).into_iter().chain([replication]) {
+        let modules = imports(member, prefix)?;
+        ensure!(modules.values().any(|uses| !uses.is_empty()), "{member}: {modules:?}");
         let left = cycles(modules);
         ensure!(left.is_empty(), "{member}: import cycles and their dependents: {left:#?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn replication_reaches_files_and_programs_through_the_local_host() -> Result<()> {
+    let shortcuts = [".data_dir", ".bin_dir", ".socket_dir", ".config_file", "LocalHost::of", "pg::program"];
+    for (name, text) in [sources::under("agent/src/replication")?, sources::under("postgres")?].concat() {
+        let code = String::from_iter(sources::code(&text)).replace("_dir()", "");
+        let found = shortcuts.iter().find(|shortcut| code.contains(**shortcut));
+        ensure!(
+            found.is_none() || name == "postgres/src/server.rs",
+            "{name} has {found:?}: use Server::local_host"
+        );
     }
     Ok(())
 }

@@ -85,6 +85,7 @@ mod shared_poolers;
 mod side_by_side;
 mod slot_on_commit_record;
 mod snapshot;
+mod sources;
 mod sql_layout;
 mod stopped_leader;
 mod strays;

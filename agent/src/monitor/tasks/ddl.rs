@@ -33,8 +33,10 @@ pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()
         let session = shared::session(node, database).await?;
         let context = || format!("could not list DDL that was not replayed in database \"{database}\"");
         let table = format!("{}.ddl", ident(schema));
-        let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription s \
-            JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled AND d.datname = current_database())";
+        let follows = "SELECT to_regclass($1) IS NOT NULL AND NOT pg_is_in_recovery() AND EXISTS (SELECT \
+              FROM pg_subscription s \
+            JOIN pg_database d ON d.oid = s.subdbid WHERE s.subname::text = $2 AND s.subenabled \
+              AND d.datname = current_database())";
         if !session
             .fetch_one(follows, &[&table, &subscription])
             .await

@@ -22,7 +22,8 @@ use crate::replication::{globals, migration};
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The open transactions of this database that are older than a transaction ID.
-const OLDER_TRANSACTIONS: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
+const OLDER_TRANSACTIONS: &str = "SELECT FROM (SELECT backend_xid, datname FROM pg_stat_activity \
+      UNION ALL SELECT transaction, database FROM pg_prepared_xacts) \
     AS open(id, database) WHERE database = current_database() AND age(id) > age($1::text::xid)";
 
 pub(super) struct Migration {

@@ -185,7 +185,8 @@ fn standby(node: &Node) -> StepError {
 
 /// The timeline that a primary writes. `None`: the node is a standby.
 async fn timeline(node: &Node) -> Result<Option<u32>> {
-    let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int END";
+    let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() \
+        THEN ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int END";
     let row = sql::connect_any(node).await?.query_one(sql, &[]).await;
     let row = row.with_context(|| format!("could not read the timeline of node {}", node.name))?;
     Ok(row.get::<_, Option<i32>>(0).map(i32::cast_unsigned))
@@ -329,8 +330,10 @@ impl<'a> Database<'a> {
                 let (name, schema, reason) =
                     (literal(self.name), ident(schema_of(self.name)), literal(&Gap::Ahead.to_string()));
                 self.execute(&format!(
-                    "WITH ahead AS (UPDATE pg_subscription_rel SET srsublsn = '{fork}' FROM pg_subscription s WHERE s.oid = srsubid AND subname = {name} \
-                     AND srsubstate = 's' AND srsublsn > '{fork}' RETURNING 1) SELECT {schema}.record_gap({reason}) FROM ahead HAVING count(*) > 0"
+                    "WITH ahead AS (UPDATE pg_subscription_rel SET srsublsn = '{fork}' FROM pg_subscription s \
+                       WHERE s.oid = srsubid AND subname = {name} \
+                     AND srsubstate = 's' AND srsublsn > '{fork}' RETURNING 1) SELECT {schema}.record_gap({reason}) \
+                     FROM ahead HAVING count(*) > 0"
 )).await?;
             }
         }

@@ -30,10 +30,13 @@ pub(super) async fn first_missing(
     let own = ident(schema_of(&of.request.subscription));
     let ignored = format!(
         "SELECT ARRAY(SELECT nspname || '.' || relname FROM ({PUBLISHABLE}) AS t \
-         WHERE NOT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname::text = $1 \
+         WHERE NOT EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid \
+           WHERE subname::text = $1 \
            AND srrelid = t.oid AND srsubstate = 'r' AND coalesce(srsublsn <= '{from}' AND NOT EXISTS ( \
-             SELECT FROM pg_subscription_rel WHERE srsubstate = 's' AND srsublsn <> '{LOADING_LSN}' AND srsubid = (SELECT {own}.subscription())), true)) \
-           OR t.oid IN (SELECT relation FROM {own}.tasks() WHERE EXISTS (SELECT FROM {own}.ddl WHERE outcome <> 'done' AND tag = 'GAP')))::text"
+             SELECT FROM pg_subscription_rel WHERE srsubstate = 's' AND srsublsn <> '{LOADING_LSN}' \
+               AND srsubid = (SELECT {own}.subscription())), true)) \
+           OR t.oid IN (SELECT relation FROM {own}.tasks() \
+             WHERE EXISTS (SELECT FROM {own}.ddl WHERE outcome <> 'done' AND tag = 'GAP')))::text"
     );
     let row = session.query_one(&ignored, &[&of.request.subscription]).await;
     let row = row.with_context(|| "could not list the subscribed tables")?;
@@ -46,14 +49,19 @@ pub(super) async fn first_missing(
     // in pgleap's schema only DDL counts; others may write nothing. No value fails to convert to SQL_ASCII.
     let decode = format!(
         "SET client_encoding = 'SQL_ASCII'; WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
-           ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), 'hex'))::bit(32)::bigint AS relation \
+           ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), \
+             'hex'))::bit(32)::bigint AS relation \
            FROM ({copy}) AS c, \
              {advance}(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
-             pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', 'publication_names', {publication}) AS m), \
-         commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn FROM messages \
-           LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace GROUP BY xid::text \
+             pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', \
+               'publication_names', {publication}) AS m), \
+         commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn \
+           FROM messages \
+           LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace \
+           GROUP BY xid::text \
            HAVING bool_or(CASE WHEN nspname = {schema} THEN relname = 'ddl' AND kind = 73 \
-             WHEN c.oid IS NOT NULL THEN kind IN (73, 85, 68, 84) AND nspname || '.' || relname <> ALL ({ignored}::text[]) END)) \
+             WHEN c.oid IS NOT NULL THEN kind IN (73, 85, 68, 84) \
+             AND nspname || '.' || relname <> ALL ({ignored}::text[]) END)) \
          SELECT to_json(ARRAY(SELECT lsn - '0/0' FROM commits WHERE lsn > '{from}' AND lsn <= '{to}' ORDER BY 1))"
     );
     let published: Vec<u64> = upstream::query(node, login, &slot.database, &decode).await?;

@@ -38,7 +38,8 @@ impl Stopped<'_> {
     pub async fn tables_ahead(&self) -> Result<Vec<String>> {
         let Stopped { origin, fork, .. } = self;
         let sql = format!(
-            "SELECT srrelid::regclass::text FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid WHERE subname::text = $1 \
+            "SELECT srrelid::regclass::text FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid \
+             WHERE subname::text = $1 \
              AND srsublsn > '{fork}' AND srsublsn <> '{LOADING_LSN}' AND (srsubstate = 's' OR srsublsn <> '{origin}')"
         );
         let rows = self.session.query(&sql, &[&self.subscription]).await;
@@ -62,8 +63,10 @@ impl Stopped<'_> {
                 return error;
             }
             let detail = format!(
-                "Replication stays stopped, because it would overwrite the rows of lost commits. To consent to that, run this in database \"{}\" \
-                 on node {}: SET transaction_read_only = off; UPDATE {schema}.ddl SET facts = facts || {consent} WHERE {gap}",
+                "Replication stays stopped, because it would overwrite the rows of lost commits. To consent to that, \
+                 run this in database \"{}\" \
+                 on node {}: SET transaction_read_only = off; UPDATE {schema}.ddl SET facts = facts || {consent} \
+                 WHERE {gap}",
                 self.database, self.node.name
             );
             error.with_detail(detail).with_hint("Correct that, then retry; see docs/deletions.md.")
@@ -85,7 +88,8 @@ impl Stopped<'_> {
         }
         let Some(first_xid) = written.first_xid else { return Ok(files) };
         let sql = format!(
-            "SELECT nspname, relname FROM ({PUBLISHABLE}) AS t WHERE oid = pg_filenode_relation($1, $2) AND nspname <> $3"
+            "SELECT nspname, relname FROM ({PUBLISHABLE}) AS t \
+             WHERE oid = pg_filenode_relation($1, $2) AND nspname <> $3"
         );
         for ((tablespace, file), blocks) in written.blocks {
             let row =

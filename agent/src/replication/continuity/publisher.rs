@@ -52,14 +52,16 @@ impl<'a> Publisher<'a> {
     pub async fn slots(&self) -> Result<Slots> {
         let slot = |name: &str| {
             format!(
-                "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active OR EXISTS (SELECT FROM {} AND active), 'synced', \
+                "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active \
+                   OR EXISTS (SELECT FROM {} AND active), 'synced', \
                  to_jsonb(s) @> '{{\"synced\": true}}') FROM {})",
                 self.streams(),
                 usable(name)
             )
         };
         let sql = format!(
-            "SELECT json_build_object('main', {}, 'trailing', {}, 'failover', current_setting('server_version_num')::int >= 170000)",
+            "SELECT json_build_object('main', {}, 'trailing', {}, 'failover', \
+               current_setting('server_version_num')::int >= 170000)",
             slot(&self.slot.slot),
             slot(&SlotName::Trailing(&self.slot.slot).to_string())
         );
@@ -103,8 +105,10 @@ impl<'a> Publisher<'a> {
         let (name, needed) = (&self.slot.slot, i64::from(count) + statements::SPARE_SLOTS);
         self.drop_streams().await?;
         let sql = format!(
-            "SELECT json_build_array(current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots), \
-             current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_replication), to_jsonb(s) @> '{{\"failover\": true}}') FROM {}",
+            "SELECT json_build_array(current_setting('max_replication_slots')::int - (SELECT count(*) \
+               FROM pg_replication_slots), \
+             current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_replication), \
+             to_jsonb(s) @> '{{\"failover\": true}}') FROM {}",
             usable(name)
         );
         let (slots, senders, failover): (i64, i64, bool) =
@@ -131,7 +135,8 @@ impl<'a> Publisher<'a> {
     pub async fn follow_streams(&self, count: u32) -> Result<()> {
         let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!(
-            "SELECT count({advance}(slot_name, lsn)) FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
+            "SELECT count({advance}(slot_name, lsn)) \
+             FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
              HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND NOT active AND confirmed_flush_lsn < lsn",
             self.streams(),
             usable(&self.slot.slot)
@@ -143,7 +148,8 @@ impl<'a> Publisher<'a> {
     pub async fn drop_streams(&self) -> Result<()> {
         let drop = Statement::DropSlot.sql(Evidence::Scratch);
         let sql = format!(
-            "SELECT count(CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE nullif({drop}(slot_name)::text, '') END) FROM {}",
+            "SELECT count(CASE WHEN active THEN pg_terminate_backend(active_pid)::text \
+               ELSE nullif({drop}(slot_name)::text, '') END) FROM {}",
             self.streams()
         );
         self.until_none(&sql).await

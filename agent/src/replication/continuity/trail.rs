@@ -38,8 +38,10 @@ const ORIGINS: &str = concat!(
 );
 /// A standby that is disconnected is known by its slot.
 const WAL: &str = "SELECT pg_current_wal_insert_lsn()::text AS written, least(pg_current_wal_flush_lsn(), \
-    (SELECT (array_agg(flush_lsn ORDER BY flush_lsn))[1] FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL), \
-    (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots WHERE slot_type = 'physical'))::text AS received";
+    (SELECT (array_agg(flush_lsn ORDER BY flush_lsn))[1] FROM pg_stat_replication JOIN pg_stat_activity USING (pid) \
+      WHERE datid IS NULL), \
+    (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots \
+      WHERE slot_type = 'physical'))::text AS received";
 
 /// The subscriptions' positions at one moment.
 struct Candidate {

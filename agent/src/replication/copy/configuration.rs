@@ -21,16 +21,22 @@ use pgleap_system::error::{Result, StepError, WithContext};
 const RULES: [&str; 2] = ["pg_hba.conf", "pg_ident.conf"];
 
 /// The properties that [`crate::replication::globals`] does not cover. `PARAMETERS` stands for the privileges on settings.
-const STATEMENTS: &str = "WITH acls(object, acl) AS (SELECT format('TABLESPACE %I', spcname), spcacl FROM pg_tablespace PARAMETERS)
+const STATEMENTS: &str = "WITH acls(object, acl) AS (SELECT format('TABLESPACE %I', spcname), spcacl \
+      FROM pg_tablespace PARAMETERS)
     SELECT string_agg(statement, ';' ORDER BY stage) FROM (
-      SELECT 1, format('ALTER TABLESPACE %1$I OWNER TO %2$s; COMMENT ON TABLESPACE %1$I IS %3$L', spcname, spcowner::regrole, shobj_description(oid, 'pg_tablespace')) FROM pg_tablespace
-      UNION ALL SELECT 2, format('ALTER TABLESPACE %I SET (%I = %L)', spcname, option_name, option_value) FROM pg_tablespace, pg_options_to_table(spcoptions)
-      UNION ALL SELECT 2, format('GRANT %s ON %s TO %s %s', privilege_type, object, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+      SELECT 1, format('ALTER TABLESPACE %1$I OWNER TO %2$s; COMMENT ON TABLESPACE %1$I IS %3$L', spcname, \
+        spcowner::regrole, shobj_description(oid, 'pg_tablespace')) FROM pg_tablespace
+      UNION ALL SELECT 2, format('ALTER TABLESPACE %I SET (%I = %L)', spcname, option_name, option_value) \
+      FROM pg_tablespace, pg_options_to_table(spcoptions)
+      UNION ALL SELECT 2, format('GRANT %s ON %s TO %s %s', privilege_type, object, CASE grantee WHEN 0 THEN 'PUBLIC' \
+        ELSE grantee::regrole::text END,
         CASE WHEN is_grantable THEN 'WITH GRANT OPTION' END) FROM acls, aclexplode(nullif(acl, '{}'))
       UNION ALL SELECT 2, format('SECURITY LABEL FOR %I ON %s %s IS %L', provider, o.type, o.identity, label)
         FROM pg_shseclabel, pg_identify_object(classoid, objoid, 0) AS o WHERE provider !~ '^pgleap'
-      UNION ALL SELECT 2, format('ALTER DATABASE %I SET %I = %L', datname, option_name, option_value) FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase,
-        pg_options_to_table(setconfig) WHERE setrole = 0 AND option_name = 'default_transaction_read_only') AS s(stage, statement)";
+      UNION ALL SELECT 2, format('ALTER DATABASE %I SET %I = %L', datname, option_name, option_value) \
+      FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase,
+        pg_options_to_table(setconfig) \
+        WHERE setrole = 0 AND option_name = 'default_transaction_read_only') AS s(stage, statement)";
 
 /// On the old primary's host.
 pub async fn pack(node: &Node, state_dir: &Path) -> Result<ConfigurationReply> {

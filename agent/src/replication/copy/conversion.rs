@@ -17,13 +17,18 @@ use crate::replication::validate::reader::Reader;
 const CANDIDATES: &str = include_str!("conversion.sql");
 
 /// `$1` is the new encoding, and `$2` the new provider and locale. `convert` fails if there is no conversion.
-const CHANGES: &str = "SELECT old, new, $2 <> coalesce(j ->> 'datlocprovider', 'c') || coalesce(j ->> 'datlocale', j ->> 'daticulocale', datctype::text), \
-    convert(convert('a', old::name, new::name), new::name, old::name) FROM pg_database d, to_jsonb(d) AS j, CAST(getdatabaseencoding() AS text) AS old, \
-    CAST(coalesce(nullif(pg_encoding_to_char(pg_char_to_encoding($1)), ''), $1, old::name) AS text) AS new WHERE datname = current_database()";
+const CHANGES: &str = "SELECT old, new, $2 <> coalesce(j ->> 'datlocprovider', 'c') || coalesce(j ->> 'datlocale', \
+      j ->> 'daticulocale', datctype::text), \
+    convert(convert('a', old::name, new::name), new::name, old::name) \
+    FROM pg_database d, to_jsonb(d) AS j, CAST(getdatabaseencoding() AS text) AS old, \
+    CAST(coalesce(nullif(pg_encoding_to_char(pg_char_to_encoding($1)), ''), $1, old::name) AS text) AS new \
+    WHERE datname = current_database()";
 
 /// From the statistics, which need no locks.
-const SIZES: &str = "SELECT coalesce(sum(bytes), 0)::bigint, coalesce(max(bytes), 0) FROM pg_class c LEFT JOIN pg_class toast ON toast.oid = c.reltoastrelid, \
-    CAST(greatest((c.relpages::bigint + coalesce(toast.relpages, 0)) * current_setting('block_size')::int, (pg_stat_file(pg_relation_filepath(c.oid), true)).size) AS bigint) AS bytes \
+const SIZES: &str = "SELECT coalesce(sum(bytes), 0)::bigint, coalesce(max(bytes), 0) FROM pg_class c \
+    LEFT JOIN pg_class toast ON toast.oid = c.reltoastrelid, \
+    CAST(greatest((c.relpages::bigint + coalesce(toast.relpages, 0)) * current_setting('block_size')::int, \
+      (pg_stat_file(pg_relation_filepath(c.oid), true)).size) AS bigint) AS bytes \
     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'm') AND c.relpersistence = 'p'";
 
 /// Rows are read only until `limit`.
@@ -115,7 +120,8 @@ async fn collisions(
         if folds && ["lower", "upper", "citext"].contains(&kind) {
             // Under SQL_ASCII, a character of the new encoding is several of the old one.
             let sql = format!(
-                "SELECT DISTINCT (regexp_matches({key}::text COLLATE \"C\", CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN '[\\xc0-\\xff][\\x80-\\xbf]*' ELSE '[^[:ascii:]]' END, 'g'))[1] {rows}"
+                "SELECT DISTINCT (regexp_matches({key}::text COLLATE \"C\", CASE getdatabaseencoding() \
+                   WHEN 'SQL_ASCII' THEN '[\\xc0-\\xff][\\x80-\\xbf]*' ELSE '[^[:ascii:]]' END, 'g'))[1] {rows}"
             );
             for row in reader.query(&sql, "letter text", &[]).await? {
                 let letter: &str = row.try_get(0)?;

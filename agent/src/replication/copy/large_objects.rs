@@ -13,8 +13,10 @@ use super::wave::Wave;
 use crate::replication::large_objects::{BATCH_OBJECTS, copy_batch};
 use crate::replication::link::Link;
 
-const LIST: &str = "WITH page AS (SELECT oid, lomowner, lomacl FROM pg_largeobject_metadata WHERE oid > $1 ORDER BY 1 LIMIT 4096) \
-    SELECT ARRAY(SELECT oid FROM page ORDER BY 1), (SELECT coalesce(jsonb_object_agg(rolname, oid::bigint), '{}') FROM pg_roles \
+const LIST: &str = "WITH page AS (SELECT oid, lomowner, lomacl FROM pg_largeobject_metadata WHERE oid > $1 \
+      ORDER BY 1 LIMIT 4096) \
+    SELECT ARRAY(SELECT oid FROM page ORDER BY 1), (SELECT coalesce(jsonb_object_agg(rolname, oid::bigint), '{}') \
+      FROM pg_roles \
     WHERE oid IN (SELECT lomowner FROM page UNION SELECT (aclexplode(nullif(lomacl, '{}'))).grantee FROM page))";
 
 /// On the old primary's host.

@@ -58,7 +58,8 @@ pub async fn read(snapshot: &Snapshot, request: &PieceRequest, table: &SourceTab
             (first.saturating_add(pages), literal(&format!("SELECT * FROM ONLY {name} {IN_RANGE}")));
         format!(
             "(SELECT {list} FROM generate_series({first}::bigint, {end} - 1, {QUERY_PAGES}) AS page, \
-             {function}(NULL::{name}, {query}, format('(%s,0)', page.page)::tid, format('(%s,0)', least(page.page + {QUERY_PAGES}, {end}))::tid) AS r)"
+             {function}(NULL::{name}, {query}, format('(%s,0)', page.page)::tid, \
+               format('(%s,0)', least(page.page + {QUERY_PAGES}, {end}))::tid) AS r)"
         )
     } else if request.pages == 0 {
         format!(
@@ -88,7 +89,8 @@ pub async fn count_unchanged(
 ) -> Result<i64> {
     let PieceRequest { first_page, pages, horizon, .. } = request;
     let query = format!(
-        "SELECT CASE WHEN bool_or(age(xmin) BETWEEN 0 AND age('{horizon}'::xid)) THEN -1 ELSE count(*) END FROM ONLY {} {IN_RANGE}",
+        "SELECT CASE WHEN bool_or(age(xmin) BETWEEN 0 AND age('{horizon}'::xid)) THEN -1 ELSE count(*) END \
+         FROM ONLY {} {IN_RANGE}",
         name(request)
     );
     let sql = format!(
@@ -122,9 +124,13 @@ async fn run(snapshot: &Snapshot, request: &PieceRequest, table: &SourceTable, s
     let lock = literal(&format!("PREPARE pgleap_lock AS SELECT FROM ONLY {name}"));
     let is_same = format!("to_regclass({}) = '{oid}'::oid", literal(&name));
     let check = format!(
-        "BEGIN IF {is_same} THEN EXECUTE {lock}; IF {is_same} AND pg_relation_filenode('{oid}') = '{file}' AND NOT EXISTS (SELECT FROM pg_attribute \
-         WHERE attrelid = '{oid}' AND attnum > 0 AND NOT attisdropped AND attname::text <> (pg_identify_object_as_address('pg_class'::regclass, attrelid, attnum)).object_names[3]) \
-         THEN RETURN; END IF; END IF; RAISE SQLSTATE '{}' USING MESSAGE = 'it was altered, truncated or dropped after the snapshot'; END",
+        "BEGIN IF {is_same} THEN EXECUTE {lock}; \
+         IF {is_same} AND pg_relation_filenode('{oid}') = '{file}' AND NOT EXISTS (SELECT FROM pg_attribute \
+         WHERE attrelid = '{oid}' AND attnum > 0 AND NOT attisdropped \
+           AND attname::text <> (pg_identify_object_as_address('pg_class'::regclass, attrelid, \
+             attnum)).object_names[3]) \
+         THEN RETURN; END IF; END IF; \
+         RAISE SQLSTATE '{}' USING MESSAGE = 'it was altered, truncated or dropped after the snapshot'; END",
         CHANGED.code()
     );
     let sql = format!(

@@ -26,15 +26,19 @@ const MAX_BYTES: usize = 15 << 20;
 const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
       pg_encoding_to_char(encoding), datcollate, datctype), \
     CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
-      WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
+      WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale \
+      WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
     'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), ''), \
     format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
-    FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
+    FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, \
+      jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
       quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
 
 /// The relations that may have rows, with their sizes.
-const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relname, pg_table_size(c.oid))), '[]')::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-    WHERE CASE WHEN c.oid >= 16384 AND relkind IN ('r', 'm') AND relpersistence = 'p' THEN pg_relation_size(c.oid) > 0 END";
+const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relname, pg_table_size(c.oid))), \
+      '[]')::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+    WHERE CASE WHEN c.oid >= 16384 AND relkind IN ('r', 'm') \
+      AND relpersistence = 'p' THEN pg_relation_size(c.oid) > 0 END";
 
 fn refusal(message: String) -> StepError {
     StepError::new(Code::DatabaseNotChanged, message)
@@ -57,7 +61,8 @@ pub async fn dump(
     }
     let views = format!(
         "{}; SET pgleap.local = 'internal'; SET lock_timeout = '10s'; \
-         SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class WHERE relkind = 'm' AND relispopulated",
+         SELECT {schema}.lock_against_ddl(oid), {schema}.send_rows(oid) FROM pg_class \
+         WHERE relkind = 'm' AND relispopulated",
         sql::PRINTED_ALIKE
     );
     session.batch_execute(&views).await.with_context(context).map(|()| reply)
@@ -137,9 +142,12 @@ async fn attempt(
     let lsn = sql::lsn(&position.with_context(context)?, "lsn")?.0;
     // pg_dump omits the comments of row types, which record the original replica identities.
     let sql = format!(
-        "SELECT coalesce({schema}.outlines(ARRAY(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-           WHERE CASE WHEN {schema}.logged(ARRAY[c.oid]) <> '{{}}' AND {schema}.is_replicated(nspname) THEN pg_relation_size(c.oid) > 0 END)), '[]')::text, \
-         (SELECT coalesce(string_agg(format('COMMENT ON TYPE %s IS %L;', reltype::regtype, obj_description(reltype, 'pg_type')), ''), '') \
+        "SELECT coalesce({schema}.outlines(ARRAY(SELECT c.oid FROM pg_class c \
+           JOIN pg_namespace n ON n.oid = relnamespace \
+           WHERE CASE WHEN {schema}.logged(ARRAY[c.oid]) <> '{{}}' AND {schema}.is_replicated(nspname) \
+             THEN pg_relation_size(c.oid) > 0 END)), '[]')::text, \
+         (SELECT coalesce(string_agg(format('COMMENT ON TYPE %s IS %L;', reltype::regtype, \
+           obj_description(reltype, 'pg_type')), ''), '') \
            FROM ({}) AS replaced JOIN pg_class c ON c.oid = replaced.oid)",
         identity::REPLACED
     );

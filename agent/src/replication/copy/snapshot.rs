@@ -30,8 +30,10 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
 
 /// Terminates the readers for whose locks DDL or the replay of WAL is waiting.
-const YIELD: &str = "SELECT pg_terminate_backend(held.pid) FROM pg_locks held JOIN pg_locks wanted USING (locktype, database, relation) JOIN pg_stat_activity a ON a.pid = held.pid \
-    WHERE EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'relation') AND held.granted AND NOT wanted.granted AND wanted.mode = 'AccessExclusiveLock' \
+const YIELD: &str = "SELECT pg_terminate_backend(held.pid) FROM pg_locks held \
+    JOIN pg_locks wanted USING (locktype, database, relation) JOIN pg_stat_activity a ON a.pid = held.pid \
+    WHERE EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'relation') AND held.granted AND NOT wanted.granted \
+      AND wanted.mode = 'AccessExclusiveLock' \
     AND locktype = 'relation' AND a.application_name = 'pgleap_copy' AND a.usename = current_user";
 
 const HAS_SLOT: &str =
@@ -162,9 +164,13 @@ async fn on_standby(session: &Session, other: &Session, min: Lsn) -> Result<Stri
     last_value(session, prepare).await?;
     // As one string, which the server completes even if the agent dies.
     let sql = format!(
-        "BEGIN; DO $$ BEGIN PERFORM pg_wal_replay_pause(); FOR tick IN 1..1000 LOOP EXIT WHEN {is_paused}; PERFORM pg_sleep(0.001); END LOOP; \
-         PERFORM pg_sleep({settle}), set_config('pgleap.lsn', CASE WHEN {is_paused} THEN pg_last_wal_replay_lsn() ELSE '0/0' END::text, false); END $$; COMMIT; \
-         {BEGIN}; SELECT pg_sleep({settle}); SELECT CASE WHEN current_setting('pgleap.lsn')::pg_lsn = pg_last_wal_replay_lsn() THEN current_setting('pgleap.lsn') END, pg_wal_replay_resume()"
+        "BEGIN; DO $$ BEGIN PERFORM pg_wal_replay_pause(); FOR tick IN 1..1000 LOOP EXIT WHEN {is_paused}; \
+         PERFORM pg_sleep(0.001); END LOOP; \
+         PERFORM pg_sleep({settle}), set_config('pgleap.lsn', CASE WHEN {is_paused} THEN pg_last_wal_replay_lsn() \
+           ELSE '0/0' END::text, false); END $$; COMMIT; \
+         {BEGIN}; SELECT pg_sleep({settle}); \
+         SELECT CASE WHEN current_setting('pgleap.lsn')::pg_lsn = pg_last_wal_replay_lsn() \
+           THEN current_setting('pgleap.lsn') END, pg_wal_replay_resume()"
     );
     let lsn = last_value(session, &sql).await;
     if lsn.is_err() {
@@ -186,7 +192,8 @@ pub(super) async fn last_value(session: &Session, sql: &str) -> Result<String> {
 /// Creates or drops the functions by which readers run queries as the tables' owners.
 async fn set_functions(session: &Session, tag: &str, are_wanted: bool) -> Result<()> {
     let settings = format!(
-        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {are_wanted}; SET LOCAL session_replication_role = replica",
+        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {are_wanted}; \
+         SET LOCAL session_replication_role = replica",
         literal(&ident(tag))
     );
     last_value(session, &format!("{settings};\n{}", include_str!("read_as.sql"))).await.map(drop)

@@ -21,7 +21,8 @@ pub(crate) const FUNCTIONS: &str = include_str!("target.sql");
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A crash loses only whole transactions, with their records. Replica mode keeps users' event triggers from firing.
-const SETTINGS: &str = "SET synchronous_commit = off; SET session_replication_role = replica; SET pgleap.local = 'internal'; \
+const SETTINGS: &str = "SET synchronous_commit = off; SET session_replication_role = replica; \
+    SET pgleap.local = 'internal'; \
     SET search_path = pg_catalog, pg_temp; SET array_nulls = on; SET default_tablespace = ''; SET row_security = off";
 
 type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -114,7 +115,16 @@ impl<'a> Target<'a> {
 
     /// Enables the subscription, unless a wave is in progress. Returns whether it did.
     pub async fn resume(&self) -> Result<bool> {
-        if self.is_seeding().await? && self.value("SELECT true FROM {copy}.state WHERE snapshots IS NOT NULL OR EXISTS (TABLE {copy}.tables)").await? { return Ok(false); }
+        if self.is_seeding().await?
+            && self
+                .value(
+                    "SELECT true FROM {copy}.state \
+            WHERE snapshots IS NOT NULL OR EXISTS (TABLE {copy}.tables)",
+                )
+                .await?
+        {
+            return Ok(false);
+        }
         self.execute(&statements::set_subscription(self.tag, true)).await.map(|()| true)
     }
 

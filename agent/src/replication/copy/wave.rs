@@ -23,12 +23,16 @@ use super::{reader, wave_table};
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The limit bounds the agent's memory.
-const WAITING: &str = "SELECT relation, task::text, of_schema, name, bytes, is_started FROM {copy}.waiting ORDER BY is_started DESC, bytes DESC LIMIT 2000";
+const WAITING: &str = "SELECT relation, task::text, of_schema, name, bytes, is_started FROM {copy}.waiting \
+    ORDER BY is_started DESC, bytes DESC LIMIT 2000";
 
 /// The work that follows the load, the largest first.
-const BUILDS: &str = "SELECT relation, relation::regclass::text, activity, statement FROM {copy}.tables JOIN pg_class ON oid = relation, LATERAL ( \
-    SELECT 'building index ' || indexrelid::regclass, 'REINDEX INDEX ' || indexrelid::regclass FROM pg_index WHERE indrelid = relation AND NOT indisvalid \
-    UNION ALL SELECT 'checking constraints', format('SELECT {copy}.check_constraints(%s)', relation) WHERE relchecks > 0 OR relispartition) AS work(activity, statement) \
+const BUILDS: &str = "SELECT relation, relation::regclass::text, activity, statement FROM {copy}.tables \
+    JOIN pg_class ON oid = relation, LATERAL ( \
+    SELECT 'building index ' || indexrelid::regclass, 'REINDEX INDEX ' || indexrelid::regclass FROM pg_index \
+    WHERE indrelid = relation AND NOT indisvalid \
+    UNION ALL SELECT 'checking constraints', format('SELECT {copy}.check_constraints(%s)', relation) \
+    WHERE relchecks > 0 OR relispartition) AS work(activity, statement) \
     WHERE (activity = 'checking constraints') = $1 ORDER BY pg_relation_size(relation) DESC";
 
 #[derive(Debug, Serialize, Deserialize)]

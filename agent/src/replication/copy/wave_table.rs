@@ -68,7 +68,8 @@ impl WaveTable<'_> {
     /// Keeps the ranges of an earlier snapshot whose rows have not changed since.
     async fn finished_ranges(&self) -> Result<Vec<Row>> {
         let (WaveTable { table, relation, lsn, .. }, target) = (self, self.table.loader.target);
-        let sql = "SELECT first_page, pages, rows, horizon FROM {copy}.pieces WHERE relation = $1 AND lsn::text <> $2 AND version = $3";
+        let sql = "SELECT first_page, pages, rows, horizon FROM {copy}.pieces \
+            WHERE relation = $1 AND lsn::text <> $2 AND version = $3";
         let verify = |row: Row| async move {
             let first_page = row.get(0);
             if table.count_unchanged(first_page, row.get(1), row.get(3)).await? == row.get::<_, i64>(2) {

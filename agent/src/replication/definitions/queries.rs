@@ -25,10 +25,12 @@ pub(super) const MEANING: &str = "meaning";
 /// PostgreSQL makes for a type, which differ between majors. `r`: relations.
 pub(super) const SCOPE: &str = "\
 WITH n AS @materialized() (
-  SELECT oid, nspname::text, nspowner, nspacl FROM pg_namespace WHERE nspname <> 'information_schema' AND nspname !~ '^(pg_|pgleap_)'),
+  SELECT oid, nspname::text, nspowner, nspacl FROM pg_namespace \
+  WHERE nspname <> 'information_schema' AND nspname !~ '^(pg_|pgleap_)'),
 e AS @materialized() (
   SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
-  UNION ALL SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND deptype = 'i' AND classid = 'pg_proc'::regclass),
+  UNION ALL SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND deptype = 'i' \
+  AND classid = 'pg_proc'::regclass),
 r AS @materialized() (
   SELECT c.oid, n.nspname, c.relname::text, c.relkind, CASE c.relkind WHEN 'f' THEN 'foreign table' WHEN 'v' THEN 'view'
     WHEN 'm' THEN 'materialized view' WHEN 'S' THEN 'sequence' WHEN 'c' THEN 'type' ELSE 'table' END AS kind
@@ -70,10 +72,13 @@ pub(super) const IN_DATABASE: [Query; 27] = [
   'OWNER TO ' || pg_get_userbyid(c.relowner), 'COMMENT ' || quote_literal(d.description)
 FROM r JOIN pg_class c ON c.oid = r.oid
 LEFT JOIN pg_description d ON d.classoid = 'pg_class'::regclass AND d.objoid = c.oid AND d.objsubid = 0
-LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno) AS parents FROM pg_inherits GROUP BY 1) i
+LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno) AS parents FROM pg_inherits \
+  GROUP BY 1) i
   ON i.inhrelid = c.oid
-LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity was (.), is (.)') AS noted FROM pg_description
-  WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description ^@ 'pgleap: replica identity was ') t ON t.objoid = c.reltype",
+LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity was (.), is (.)') AS noted \
+  FROM pg_description
+  WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description ^@ 'pgleap: replica identity was ') t \
+    ON t.objoid = c.reltype",
     },
     // The newest minor releases set the option pg_attver themselves, to another value on each cluster.
     Query {
@@ -91,8 +96,10 @@ LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity w
   CASE WHEN @attgenerated(a) = '' THEN 'DEFAULT ' || pg_get_expr(f.adbin, f.adrelid) END,
   CASE WHEN a.attstorage <> t.typstorage THEN 'STORAGE '
     || CASE a.attstorage WHEN 'p' THEN 'PLAIN' WHEN 'e' THEN 'EXTERNAL' WHEN 'm' THEN 'MAIN' ELSE 'EXTENDED' END END,
-  (SELECT 'WITH (' || string_agg(o, ', ') || ')' FROM unnest(a.attoptions) o WHERE o !~ '^pg_attver='), 'COMMENT ' || quote_literal(d.description)
-FROM r JOIN pg_attribute a ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped JOIN pg_type t ON t.oid = a.atttypid
+  (SELECT 'WITH (' || string_agg(o, ', ') || ')' FROM unnest(a.attoptions) o WHERE o !~ '^pg_attver='), \
+  'COMMENT ' || quote_literal(d.description)
+FROM r JOIN pg_attribute a ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped \
+JOIN pg_type t ON t.oid = a.atttypid
 LEFT JOIN pg_attrdef f ON f.adrelid = a.attrelid AND f.adnum = a.attnum
 LEFT JOIN pg_description d ON d.classoid = 'pg_class'::regclass AND d.objoid = a.attrelid AND d.objsubid = a.attnum
 WHERE r.relkind IN ('r', 'p', 'f', 'c') ORDER BY a.attrelid, a.attnum",
@@ -125,7 +132,8 @@ WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u
         aspects: &["definition", "enabled", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
   regexp_replace(@triggerdef(t.oid), '^.*? (BEFORE|AFTER|INSTEAD OF) ', '\\1 '),
-  CASE coalesce((SELECT label FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid AND provider = 'pgleap'), t.tgenabled::text)
+  CASE coalesce((SELECT label FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid \
+    AND provider = 'pgleap'), t.tgenabled::text)
     WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
 FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgparentid(t) = 0 ORDER BY t.tgname",
@@ -135,10 +143,13 @@ FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgpa
         aspects: &["definition", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'policy', p.polname::text, concat_ws(' ',
   CASE WHEN p.polpermissive THEN 'AS PERMISSIVE' ELSE 'AS RESTRICTIVE' END,
-  'FOR ' || CASE p.polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE' WHEN 'd' THEN 'DELETE' ELSE 'ALL' END,
-  'TO ' || (SELECT string_agg(CASE o WHEN 0 THEN 'public' ELSE pg_get_userbyid(o) END, ', ' ORDER BY o = 0, pg_get_userbyid(o))
+  'FOR ' || CASE p.polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE' WHEN 'd' THEN 'DELETE' \
+  ELSE 'ALL' END,
+  'TO ' || (SELECT string_agg(CASE o WHEN 0 THEN 'public' ELSE pg_get_userbyid(o) END, ', ' \
+    ORDER BY o = 0, pg_get_userbyid(o))
     FROM unnest(p.polroles) o),
-  'USING (' || pg_get_expr(p.polqual, p.polrelid) || ')', 'WITH CHECK (' || pg_get_expr(p.polwithcheck, p.polrelid) || ')'),
+  'USING (' || pg_get_expr(p.polqual, p.polrelid) || ')', 'WITH CHECK (' || pg_get_expr(p.polwithcheck, p.polrelid) \
+    || ')'),
   'COMMENT ' || quote_literal(obj_description(p.oid, 'pg_policy'))
 FROM r JOIN pg_policy p ON p.polrelid = r.oid ORDER BY p.polname",
     },
@@ -153,7 +164,8 @@ FROM r JOIN pg_rewrite w ON w.ev_class = r.oid WHERE w.rulename <> '_RETURN' ORD
     Query {
         what: "privileges of tables",
         aspects: &[GRANTS],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
+        sql: "SELECT r.kind, r.nspname, r.relname, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' \
+            ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM r JOIN pg_class c ON c.oid = r.oid CROSS JOIN LATERAL aclexplode(c.relacl) a
 WHERE a.grantee <> c.relowner GROUP BY 1, 2, 3, 6 ORDER BY 6",
@@ -161,15 +173,18 @@ WHERE a.grantee <> c.relowner GROUP BY 1, 2, 3, 6 ORDER BY 6",
     Query {
         what: "privileges of columns",
         aspects: &[GRANTS],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', 'column', c.attname::text, 'GRANT ' || string_agg(DISTINCT a.privilege_type
+        sql: "SELECT r.kind, r.nspname, r.relname, '', 'column', c.attname::text, \
+            'GRANT ' || string_agg(DISTINCT a.privilege_type
   || ' TO ' || CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END
   || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
-FROM r JOIN pg_attribute c ON c.attrelid = r.oid AND NOT c.attisdropped AND c.attacl IS NOT NULL CROSS JOIN LATERAL aclexplode(c.attacl) a GROUP BY 1, 2, 3, 6",
+FROM r JOIN pg_attribute c ON c.attrelid = r.oid AND NOT c.attisdropped AND c.attacl IS NOT NULL \
+CROSS JOIN LATERAL aclexplode(c.attacl) a GROUP BY 1, 2, 3, 6",
     },
     Query {
         what: "sequences",
         aspects: &["type", "start", "increment", "min", "max", "cache", "cycle", "owned by"],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', '', '', 'AS ' || format_type(s.seqtypid, NULL), 'START ' || s.seqstart,
+        sql: "SELECT r.kind, r.nspname, r.relname, '', '', '', 'AS ' || format_type(s.seqtypid, NULL), \
+            'START ' || s.seqstart,
   'INCREMENT ' || s.seqincrement, 'MINVALUE ' || s.seqmin, 'MAXVALUE ' || s.seqmax, 'CACHE ' || s.seqcache,
   CASE WHEN s.seqcycle THEN 'CYCLE' END, 'OWNED BY ' || d.refobjid::regclass || '.' || a.attname
 FROM r JOIN pg_sequence s ON s.seqrelid = r.oid
@@ -180,12 +195,15 @@ LEFT JOIN pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
     Query {
         what: "functions",
         aspects: &["definition", "owner", "comment"],
-        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, n.nspname, p.proname::text,
+        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
+            n.nspname, p.proname::text,
   '(' || oidvectortypes(p.proargtypes) || ')', '', '',
   CASE WHEN p.prokind <> 'a' THEN rtrim(regexp_replace(pg_get_functiondef(p.oid),
     '^ SET search_path TO .*, ''pg_pgleap''' || chr(10), '', 'n'), chr(10)) ELSE (
-    SELECT concat_ws(' ', 'SFUNC', g.aggtransfn::oid::regprocedure, 'STYPE', format_type(g.aggtranstype, NULL), 'FINALFUNC',
-      g.aggfinalfn::oid::regprocedure, 'COMBINEFUNC', g.aggcombinefn::oid::regprocedure, 'INITCOND', quote_nullable(g.agginitval))
+    SELECT concat_ws(' ', 'SFUNC', g.aggtransfn::oid::regprocedure, 'STYPE', format_type(g.aggtranstype, NULL), \
+      'FINALFUNC',
+      g.aggfinalfn::oid::regprocedure, 'COMBINEFUNC', g.aggcombinefn::oid::regprocedure, 'INITCOND', \
+      quote_nullable(g.agginitval))
     FROM pg_aggregate g WHERE g.aggfnoid = p.oid) END,
   'OWNER TO ' || pg_get_userbyid(p.proowner), 'COMMENT ' || quote_literal(obj_description(p.oid, 'pg_proc'))
 FROM pg_proc p JOIN n ON n.oid = p.pronamespace
@@ -194,10 +212,13 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.obji
     Query {
         what: "privileges of functions",
         aspects: &[GRANTS],
-        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, n.nspname, p.proname::text,
-  '(' || oidvectortypes(p.proargtypes) || ')', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
+        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
+            n.nspname, p.proname::text,
+  '(' || oidvectortypes(p.proargtypes) || ')', 'grants to', CASE a.grantee WHEN 0 THEN 'public' \
+  ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
-FROM pg_proc p JOIN n ON n.oid = p.pronamespace CROSS JOIN LATERAL aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
+FROM pg_proc p JOIN n ON n.oid = p.pronamespace \
+CROSS JOIN LATERAL aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
 WHERE a.grantee <> p.proowner AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.objid = p.oid)
 GROUP BY 1, 2, 3, 4, 6 ORDER BY 6",
     },
@@ -210,7 +231,8 @@ GROUP BY 1, 2, 3, 4, 6 ORDER BY 6",
     ELSE 'INPUT ' || t.typinput || ' OUTPUT ' || t.typoutput END,
   CASE WHEN t.typnotnull THEN 'NOT NULL' END, 'DEFAULT ' || t.typdefault, 'OWNER TO ' || pg_get_userbyid(t.typowner),
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_type'))
-FROM pg_type t JOIN n ON n.oid = t.typnamespace WHERE (t.typtype IN ('d', 'e', 'r') OR t.typtype = 'b' AND t.typcategory <> 'A')
+FROM pg_type t JOIN n ON n.oid = t.typnamespace \
+WHERE (t.typtype IN ('d', 'e', 'r') OR t.typtype = 'b' AND t.typcategory <> 'A')
   AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.objid = t.oid)",
     },
     Query {
@@ -225,17 +247,21 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.obji
         aspects: &["definition"],
         sql: "SELECT 'domain', n.nspname, t.typname::text, '', 'constraint', k.conname::text,
   coalesce('CHECK (' || substring(pg_get_constraintdef(k.oid)
-    FROM '^CHECK .COALESCE.NULLIF[^,]*''pgleap: replica''[^,]*, false., ?(.*).. NOT VALID$') || ') NOT VALID', pg_get_constraintdef(k.oid))
+    FROM '^CHECK .COALESCE.NULLIF[^,]*''pgleap: replica''[^,]*, false., ?(.*).. NOT VALID$') || ') NOT VALID', \
+      pg_get_constraintdef(k.oid))
 FROM pg_constraint k JOIN pg_type t ON t.oid = k.contypid JOIN n ON n.oid = t.typnamespace
-WHERE k.contype = 'c' AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.objid = t.oid) ORDER BY k.conname",
+WHERE k.contype = 'c' AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_type'::regclass AND e.objid = t.oid) \
+ORDER BY k.conname",
     },
     Query {
         what: "privileges of schemas and types",
         aspects: &[GRANTS],
-        sql: "SELECT g.kind, g.nspname, g.name, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
+        sql: "SELECT g.kind, g.nspname, g.name, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' \
+            ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM (SELECT 'schema' AS kind, '' AS nspname, n.nspname AS name, n.nspowner AS owner, n.nspacl AS acl FROM n
-  UNION ALL SELECT CASE t.typtype WHEN 'd' THEN 'domain' ELSE 'type' END, n.nspname, t.typname::text, t.typowner, t.typacl
+  UNION ALL SELECT CASE t.typtype WHEN 'd' THEN 'domain' ELSE 'type' END, n.nspname, t.typname::text, t.typowner, \
+  t.typacl
   FROM pg_type t JOIN n ON n.oid = t.typnamespace WHERE t.typacl IS NOT NULL AND t.typtype IN ('d', 'e', 'r')) g
 CROSS JOIN LATERAL aclexplode(g.acl) a WHERE a.grantee <> g.owner GROUP BY 1, 2, 3, 6 ORDER BY 6",
     },
@@ -245,13 +271,15 @@ CROSS JOIN LATERAL aclexplode(g.acl) a WHERE a.grantee <> g.owner GROUP BY 1, 2,
         aspects: &["version", MEANING, "schema"],
         sql: "SELECT 'extension', '', x.extname::text, '', '', '', 'VERSION ' || x.extversion,
   CASE WHEN x.extversion = a.default_version THEN 'default version' END, 'SCHEMA ' || s.nspname
-FROM pg_extension x JOIN pg_namespace s ON s.oid = x.extnamespace LEFT JOIN pg_available_extensions() a ON a.name = x.extname",
+FROM pg_extension x JOIN pg_namespace s ON s.oid = x.extnamespace \
+LEFT JOIN pg_available_extensions() a ON a.name = x.extname",
     },
     Query {
         what: "default privileges",
         aspects: &[GRANTS],
         sql: "SELECT 'default privileges', '', pg_get_userbyid(d.defaclrole),
-  ' ON ' || CASE d.defaclobjtype WHEN 'r' THEN 'TABLES' WHEN 'S' THEN 'SEQUENCES' WHEN 'f' THEN 'FUNCTIONS' WHEN 'T' THEN 'TYPES'
+  ' ON ' || CASE d.defaclobjtype WHEN 'r' THEN 'TABLES' WHEN 'S' THEN 'SEQUENCES' WHEN 'f' THEN 'FUNCTIONS' \
+  WHEN 'T' THEN 'TYPES'
     WHEN 'n' THEN 'SCHEMAS' ELSE 'LARGE OBJECTS' END || coalesce(' IN SCHEMA ' || s.nspname, ''),
   'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
@@ -269,7 +297,8 @@ FROM pg_statistic_ext s JOIN n ON n.oid = s.stxnamespace",
         what: "event triggers",
         aspects: &["definition", "enabled"],
         sql: "SELECT 'event trigger', '', t.evtname::text, '', '', '', 'ON ' || t.evtevent
-  || coalesce(' WHEN TAG IN (' || array_to_string(t.evttags, ', ') || ')', '') || ' EXECUTE FUNCTION ' || t.evtfoid::regprocedure,
+  || coalesce(' WHEN TAG IN (' || array_to_string(t.evttags, ', ') || ')', '') || ' EXECUTE FUNCTION ' \
+  || t.evtfoid::regprocedure,
   CASE t.evtenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END
 FROM pg_event_trigger t WHERE t.evtname !~ '^!?pgleap_'
   AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_event_trigger'::regclass AND e.objid = t.oid)",
@@ -278,16 +307,20 @@ FROM pg_event_trigger t WHERE t.evtname !~ '^!?pgleap_'
     Query {
         what: "casts and operators",
         aspects: &["definition"],
-        sql: "SELECT 'cast', '', '', '(' || format_type(k.castsource, NULL) || ' AS ' || format_type(k.casttarget, NULL) || ')', '', '',
-  CASE k.castmethod WHEN 'f' THEN 'WITH FUNCTION ' || k.castfunc::regprocedure WHEN 'i' THEN 'WITH INOUT' ELSE 'WITHOUT FUNCTION' END
+        sql: "SELECT 'cast', '', '', '(' || format_type(k.castsource, NULL) || ' AS ' || format_type(k.casttarget, \
+              NULL) || ')', '', '',
+  CASE k.castmethod WHEN 'f' THEN 'WITH FUNCTION ' || k.castfunc::regprocedure WHEN 'i' THEN 'WITH INOUT' \
+  ELSE 'WITHOUT FUNCTION' END
   || CASE k.castcontext WHEN 'i' THEN ' AS IMPLICIT' WHEN 'a' THEN ' AS ASSIGNMENT' ELSE '' END
 FROM pg_cast k WHERE k.oid >= 16384 AND NOT EXISTS (SELECT FROM e
   WHERE e.classid = 'pg_cast'::regclass AND e.objid = k.oid OR e.classid = 'pg_proc'::regclass AND e.objid = k.castfunc)
 UNION ALL SELECT 'operator', n.nspname, o.oprname::text,
-  ' (' || format_type(nullif(o.oprleft, 0), NULL) || ', ' || format_type(o.oprright, NULL) || ')', '', '', 'FUNCTION ' || o.oprcode
+  ' (' || format_type(nullif(o.oprleft, 0), NULL) || ', ' || format_type(o.oprright, NULL) || ')', '', '', \
+  'FUNCTION ' || o.oprcode
 FROM pg_operator o JOIN n ON n.oid = o.oprnamespace
 WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_operator'::regclass AND e.objid = o.oid)
-UNION ALL SELECT 'operator class', n.nspname, o.opcname::text, ' USING ' || m.amname, '', '', 'FOR TYPE ' || format_type(o.opcintype, NULL)
+UNION ALL SELECT 'operator class', n.nspname, o.opcname::text, ' USING ' || m.amname, '', '', \
+'FOR TYPE ' || format_type(o.opcintype, NULL)
 FROM pg_opclass o JOIN n ON n.oid = o.opcnamespace JOIN pg_am m ON m.oid = o.opcmethod
 WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_opclass'::regclass AND e.objid = o.oid)",
     },
@@ -295,7 +328,8 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_opclass'::regclass AND e.o
     Query {
         what: "collations",
         aspects: &["definition"],
-        sql: "SELECT 'collation', n.nspname, l.collname::text, '', '', '', concat_ws(' ', 'PROVIDER', l.collprovider, 'LOCALE',
+        sql: "SELECT 'collation', n.nspname, l.collname::text, '', '', '', concat_ws(' ', 'PROVIDER', l.collprovider, \
+              'LOCALE',
   coalesce(to_jsonb(l) ->> 'colllocale', to_jsonb(l) ->> 'colliculocale', to_jsonb(l) ->> 'collcollate'),
   CASE WHEN NOT @collisdeterministic(l) THEN 'NOT DETERMINISTIC' END)
 FROM pg_collation l JOIN n ON n.oid = l.collnamespace
@@ -320,14 +354,17 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_ts_dict'::regclass AND e.o
         sql: "SELECT 'server', '', s.srvname::text, '', '', '',
   'FOREIGN DATA WRAPPER ' || w.fdwname || ' OPTIONS (' || coalesce(array_to_string(s.srvoptions, ', '), '') || ')'
 FROM pg_foreign_server s JOIN pg_foreign_data_wrapper w ON w.oid = s.srvfdw
-UNION ALL SELECT 'user mapping', '', CASE m.umuser WHEN 0 THEN 'public' ELSE pg_get_userbyid(m.umuser) END, ' SERVER ' || s.srvname, '', '', ''
+UNION ALL SELECT 'user mapping', '', CASE m.umuser WHEN 0 THEN 'public' ELSE pg_get_userbyid(m.umuser) END, \
+' SERVER ' || s.srvname, '', '', ''
 FROM pg_user_mapping m JOIN pg_foreign_server s ON s.oid = m.umserver",
     },
     Query {
         what: "publications",
         aspects: &["definition"],
-        sql: "SELECT 'publication', '', p.pubname::text, '', '', '', concat_ws(' ', CASE WHEN p.puballtables THEN 'FOR ALL TABLES' END, 'PUBLISH',
-  CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END, CASE WHEN p.pubdelete THEN 'delete' END,
+        sql: "SELECT 'publication', '', p.pubname::text, '', '', '', \
+            concat_ws(' ', CASE WHEN p.puballtables THEN 'FOR ALL TABLES' END, 'PUBLISH',
+  CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END, CASE \
+  WHEN p.pubdelete THEN 'delete' END,
   CASE WHEN p.pubtruncate THEN 'truncate' END, CASE WHEN @pubviaroot(p) THEN 'VIA ROOT' END)
 FROM pg_publication p WHERE p.pubname !~ '^pgleap_'",
     },
@@ -345,11 +382,14 @@ pub(super) const OF_SERVER: [Query; 5] = [
     Query {
         what: "roles",
         aspects: &["attributes", "limit", "valid until", "comment"],
-        sql: "SELECT 'role', '', o.rolname::text, '', '', '', concat_ws(' ', CASE WHEN o.rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END,
-  CASE WHEN o.rolsuper THEN 'SUPERUSER' END, CASE WHEN o.rolcreatedb THEN 'CREATEDB' END, CASE WHEN o.rolcreaterole THEN 'CREATEROLE' END,
+        sql: "SELECT 'role', '', o.rolname::text, '', '', '', concat_ws(' ', CASE WHEN o.rolcanlogin THEN 'LOGIN' \
+              ELSE 'NOLOGIN' END,
+  CASE WHEN o.rolsuper THEN 'SUPERUSER' END, CASE WHEN o.rolcreatedb THEN 'CREATEDB' END, CASE \
+  WHEN o.rolcreaterole THEN 'CREATEROLE' END,
   CASE WHEN o.rolreplication THEN 'REPLICATION' END, CASE WHEN o.rolbypassrls THEN 'BYPASSRLS' END,
   CASE WHEN NOT o.rolinherit THEN 'NOINHERIT' END),
-  CASE WHEN o.rolconnlimit <> -1 THEN 'CONNECTION LIMIT ' || o.rolconnlimit END, 'VALID UNTIL ' || quote_literal(o.rolvaliduntil::text),
+  CASE WHEN o.rolconnlimit <> -1 THEN 'CONNECTION LIMIT ' || o.rolconnlimit END, \
+  'VALID UNTIL ' || quote_literal(o.rolvaliduntil::text),
   'COMMENT ' || quote_literal(shobj_description(o.oid, 'pg_authid'))
 FROM pg_roles o WHERE o.rolname !~ '^(pg_|pgleap_)'",
     },
@@ -359,7 +399,8 @@ FROM pg_roles o WHERE o.rolname !~ '^(pg_|pgleap_)'",
     Query {
         what: "memberships",
         aspects: &["membership", "inherit", "set"],
-        sql: "SELECT 'role', '', o.rolname::text, '', 'member of', g.rolname::text, CASE WHEN bool_or(m.admin_option) THEN 'WITH ADMIN OPTION' ELSE '' END,
+        sql: "SELECT 'role', '', o.rolname::text, '', 'member of', g.rolname::text, CASE \
+            WHEN bool_or(m.admin_option) THEN 'WITH ADMIN OPTION' ELSE '' END,
   'INHERIT ' || upper(nullif(bool_or((to_jsonb(m) ->> 'inherit_option')::boolean), bool_or(o.rolinherit))::text),
   CASE WHEN NOT bool_or((to_jsonb(m) ->> 'set_option')::boolean) THEN 'SET FALSE' END
 FROM pg_auth_members m JOIN pg_roles o ON o.oid = m.member JOIN pg_roles g ON g.oid = m.roleid
@@ -369,14 +410,16 @@ WHERE o.rolname !~ '^(pg_|pgleap_)' AND g.rolname !~ '^pgleap_' GROUP BY 3, 6 OR
         what: "databases",
         aspects: &["owner", "limit", "connections", "comment"],
         sql: "SELECT 'database', '', d.datname::text, '', '', '', 'OWNER TO ' || pg_get_userbyid(d.datdba),
-  CASE WHEN d.datconnlimit <> -1 THEN 'CONNECTION LIMIT ' || d.datconnlimit END, CASE WHEN NOT d.datallowconn THEN 'ALLOW_CONNECTIONS false' END,
+  CASE WHEN d.datconnlimit <> -1 THEN 'CONNECTION LIMIT ' || d.datconnlimit END, CASE \
+  WHEN NOT d.datallowconn THEN 'ALLOW_CONNECTIONS false' END,
   'COMMENT ' || quote_literal(shobj_description(d.oid, 'pg_database'))
 FROM pg_database d WHERE NOT d.datistemplate AND d.datconnlimit <> -2",
     },
     Query {
         what: "privileges of databases",
         aspects: &[GRANTS],
-        sql: "SELECT 'database', '', d.datname::text, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(a.grantee) END,
+        sql: "SELECT 'database', '', d.datname::text, '', 'grants to', CASE a.grantee WHEN 0 THEN 'public' \
+            ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_database d CROSS JOIN LATERAL aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) a
 WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GROUP BY 3, 6 ORDER BY 6",
@@ -385,14 +428,17 @@ WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GRO
     Query {
         what: "settings of roles and databases",
         aspects: &["setting"],
-        sql: "SELECT CASE WHEN s.setdatabase = 0 THEN 'role' ELSE 'database' END, '', coalesce(d.datname, o.rolname, '')::text,
+        sql: "SELECT CASE WHEN s.setdatabase = 0 THEN 'role' ELSE 'database' END, '', \
+            coalesce(d.datname, o.rolname, '')::text,
   CASE WHEN s.setdatabase = 0 AND s.setrole = 0 THEN 'ALL' ELSE '' END,
   CASE WHEN s.setdatabase <> 0 AND s.setrole <> 0 THEN 'setting for role ' || o.rolname ELSE 'setting' END,
   CASE c.name WHEN 'pgleap.found' THEN 'default_transaction_read_only' ELSE c.name END, c.value
 FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT JOIN pg_roles o ON o.oid = s.setrole
-CROSS JOIN LATERAL (SELECT split_part(x, '=', 1) AS name, substr(x, strpos(x, '=') + 1) AS value FROM unnest(s.setconfig) x) c
+CROSS JOIN LATERAL (SELECT split_part(x, '=', 1) AS name, substr(x, strpos(x, '=') + 1) AS value \
+  FROM unnest(s.setconfig) x) c
 WHERE coalesce(o.rolname, '') !~ '^pgleap_' AND c.name <> 'pgleap.closed'
-  AND NOT (c.name = 'default_transaction_read_only' AND EXISTS (SELECT FROM unnest(s.setconfig) x WHERE x ^@ 'pgleap.closed='))
+  AND NOT (c.name = 'default_transaction_read_only' AND EXISTS (SELECT FROM unnest(s.setconfig) x \
+    WHERE x ^@ 'pgleap.closed='))
 ORDER BY 6",
     },
 ];
@@ -402,6 +448,7 @@ ORDER BY 6",
 pub(super) const PASSWORDS: [Query; 1] = [Query {
     what: "passwords",
     aspects: &["password"],
-    sql: "SELECT 'password of role', '', o.rolname::text, '', '', '', encode(sha256(convert_to($1::text || o.rolpassword, 'UTF8')), 'hex')
+    sql: "SELECT 'password of role', '', o.rolname::text, '', '', '', \
+        encode(sha256(convert_to($1::text || o.rolpassword, 'UTF8')), 'hex')
 FROM pg_authid o WHERE o.rolpassword IS NOT NULL AND o.rolname !~ '^pgleap_'",
 }];

@@ -10,7 +10,8 @@ use super::{Object, shown};
 
 /// The operation's schema, quoted. Only a superuser can create an event trigger.
 const SCHEMA: &str = "SELECT pronamespace::regnamespace::text FROM pg_event_trigger JOIN pg_proc p ON p.oid = evtfoid \
-    WHERE evtname ~ '^!pgleap_' AND EXISTS (SELECT FROM pg_class WHERE relnamespace = pronamespace AND relname = 'local_changes') LIMIT 1";
+    WHERE evtname ~ '^!pgleap_' AND EXISTS (SELECT FROM pg_class \
+      WHERE relnamespace = pronamespace AND relname = 'local_changes') LIMIT 1";
 
 /// Searches the databases of the wanted tables.
 pub(super) async fn among(node: &Node, wanted: &HashSet<Object>) -> Result<HashSet<Object>> {

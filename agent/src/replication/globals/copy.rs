@@ -20,7 +20,8 @@ pub async fn copy(link: &Link, node: &Node) -> Result<()> {
         let sql = match own.roles().find(|(former, own)| *own == oid && !publisher.state.has_role(former)) {
             Some((former, _)) => format!("ALTER ROLE {} RENAME TO {}", ident(former), ident(role)),
             None => format!(
-                "CREATE ROLE {0}; UPDATE pg_authid SET oid = {2} WHERE rolname = {1} AND {2} >= 16384 AND NOT EXISTS (SELECT FROM pg_authid WHERE oid = {2})",
+                "CREATE ROLE {0}; UPDATE pg_authid SET oid = {2} \
+                 WHERE rolname = {1} AND {2} >= 16384 AND NOT EXISTS (SELECT FROM pg_authid WHERE oid = {2})",
                 ident(role),
                 literal(role),
                 oid.unwrap_or_default()

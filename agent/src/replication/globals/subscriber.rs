@@ -209,7 +209,8 @@ impl Subscriber {
 /// Whether the session's node is a primary with an enabled subscription of the operation.
 pub(crate) async fn subscribes(session: &Session, cluster: &Cluster, side: Side) -> Result<bool> {
     let name = if side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
-    let sql = "SELECT NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription WHERE subname::text = $1 AND subenabled)";
+    let sql = "SELECT NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_subscription \
+          WHERE subname::text = $1 AND subenabled)";
     Ok(session
         .fetch_one(sql, &[name])
         .await

@@ -30,7 +30,8 @@ const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The most tables that a message names.
 const MAX_NAMED_TABLES: usize = 20;
 
-const OF_DROPPED_TABLES: &str = "SELECT FROM {schema}.tasks() WHERE NOT is_pending AND NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)";
+const OF_DROPPED_TABLES: &str = "SELECT FROM {schema}.tasks() WHERE NOT is_pending AND NOT EXISTS (SELECT \
+      FROM pg_class WHERE oid = relation)";
 
 /// What one round of a repair has achieved.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,7 +23,8 @@ const DONE: &str =
     "UPDATE {schema}.ddl SET outcome = 'done' WHERE id::text = $1 AND outcome <> 'later' RETURNING 1";
 /// For a statement at which the apply worker has stopped, and which therefore has no row yet.
 const SKIP: &str = "
-    INSERT INTO {schema}.by_hand SELECT $1::text::uuid WHERE NOT EXISTS (SELECT FROM {schema}.by_hand WHERE id::text = $1)";
+    INSERT INTO {schema}.by_hand SELECT $1::text::uuid WHERE NOT EXISTS (SELECT FROM {schema}.by_hand \
+      WHERE id::text = $1)";
 
 /// A statement can be replayed out of order unless it comes with rows, or a later one has changed the same object.
 const TAKE: &str = "

@@ -73,7 +73,8 @@ impl Tasks {
 
     pub async fn due(&self) -> Result<Vec<Task>> {
         let sql = format!(
-            "SELECT token, of_table, action, CASE action WHEN 'ask' THEN (argument::jsonb || jsonb_build_object('releases', true))::text \
+            "SELECT token, of_table, action, CASE action \
+             WHEN 'ask' THEN (argument::jsonb || jsonb_build_object('releases', true))::text \
              ELSE coalesce(argument, '') END FROM {}.due_tasks()",
             self.schema
         );

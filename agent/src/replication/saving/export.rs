@@ -28,7 +28,8 @@ const COLUMNS: &str = "SELECT coalesce(string_agg(quote_ident(attname), ',' ORDE
 /// The text of a row is a line of CSV, but for its parentheses and doubled backslashes.
 fn csv_line(values: &str) -> String {
     format!(
-        "SELECT convert_to(replace(left(substr(ROW({values})::text, 2), -1), chr(92) || chr(92), chr(92)) || chr(10), getdatabaseencoding())"
+        "SELECT convert_to(replace(left(substr(ROW({values})::text, 2), -1), chr(92) || chr(92), chr(92)) || chr(10), \
+           getdatabaseencoding())"
     )
 }
 
@@ -108,7 +109,8 @@ impl File {
         );
         // A tuple and its line pointer take at least 28 bytes.
         let query = format!(
-            "{} FROM {} WHERE age(xmin) BETWEEN 0 AND age('{}'::xid) AND ctid = ANY (ARRAY(SELECT format('(%s,%s)', block, item)::tid \
+            "{} FROM {} WHERE age(xmin) BETWEEN 0 AND age('{}'::xid) \
+             AND ctid = ANY (ARRAY(SELECT format('(%s,%s)', block, item)::tid \
              FROM unnest($1) AS block, generate_series(1, current_setting('block_size')::int / 28) AS item))",
             csv_line(columns.get(0)),
             reader.relation,

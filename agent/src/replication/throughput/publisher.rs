@@ -26,8 +26,13 @@ const SMALL_BATCH: usize = 64;
 
 macro_rules! slots_with {
     ($spilled:literal) => {
-        concat!("SELECT slot_name::text, (confirmed_flush_lsn - '0/0')::bigint, pg_current_wal_lsn()::text AS lsn, ", $spilled,
-            " FROM pg_get_replication_slots() WHERE confirmed_flush_lsn IS NOT NULL AND starts_with(slot_name, 'pgleap_')")
+        concat!(
+            "SELECT slot_name::text, (confirmed_flush_lsn - '0/0')::bigint, \
+            pg_current_wal_lsn()::text AS lsn, ",
+            $spilled,
+            " FROM pg_get_replication_slots() \
+             WHERE confirmed_flush_lsn IS NOT NULL AND starts_with(slot_name, 'pgleap_')"
+        )
     };
 }
 

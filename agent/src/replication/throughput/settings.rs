@@ -18,9 +18,11 @@ const MIN_FREE_BYTES: u64 = 128 << 30;
 /// Each with whether a higher value is better, and its entry in the file.
 macro_rules! settings {
     () => {
-        " FROM (VALUES ('checkpoint_timeout', '1801', true), ('max_wal_size', '16385', true), ('bgwriter_lru_maxpages', '1001', true), \
+        " FROM (VALUES ('checkpoint_timeout', '1801', true), ('max_wal_size', '16385', true), \
+           ('bgwriter_lru_maxpages', '1001', true), \
             ('bgwriter_delay', '11', false)) AS wanted(name, value, is_raised) JOIN pg_settings s USING (name) \
-          LEFT JOIN pg_file_settings f ON f.name = s.name AND f.sourcefile = current_setting('data_directory') || '/postgresql.auto.conf' "
+          LEFT JOIN pg_file_settings f ON f.name = s.name AND f.sourcefile = current_setting('data_directory') \
+            || '/postgresql.auto.conf' "
     };
 }
 

@@ -35,10 +35,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A row costs about as much as five index entries. Heap-only updates and deletes write none.
-const WORK: &str = "SELECT c.oid, 5 * (inserted + updated + deleted) + (inserted + updated - heap_only) * (SELECT count(*) FROM pg_index WHERE indrelid = c.oid) \
+const WORK: &str = "SELECT c.oid, \
+    5 * (inserted + updated + deleted) + (inserted + updated - heap_only) * (SELECT count(*) FROM pg_index \
+      WHERE indrelid = c.oid) \
     FROM pg_class c, pg_stat_get_tuples_inserted(c.oid) inserted, pg_stat_get_tuples_updated(c.oid) updated, \
       pg_stat_get_tuples_deleted(c.oid) deleted, pg_stat_get_tuples_hot_updated(c.oid) heap_only \
-    WHERE c.oid IN (SELECT srrelid FROM pg_subscription_rel) AND relkind = 'r' AND relnamespace::regnamespace::text !~ '^pgleap_'";
+    WHERE c.oid IN (SELECT srrelid FROM pg_subscription_rel) AND relkind = 'r' \
+      AND relnamespace::regnamespace::text !~ '^pgleap_'";
 
 /// The result of one round.
 #[derive(Debug, Clone, Default)]

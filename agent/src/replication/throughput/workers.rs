@@ -23,9 +23,11 @@ const WAITS: &str = "SELECT w.pid, coalesce(wait_event_type, ''), coalesce(wait_
 /// Includes a stream that someone has disabled, so that it is folded.
 const STREAMS: &str = concat!(
     "SELECT datname::text, s.oid, w.pid, remote_lsn::text AS origin, \
-       pg_stat_get_db_tuples_inserted(d.oid) + pg_stat_get_db_tuples_updated(d.oid) + pg_stat_get_db_tuples_deleted(d.oid), \
+       pg_stat_get_db_tuples_inserted(d.oid) + pg_stat_get_db_tuples_updated(d.oid) + \
+       pg_stat_get_db_tuples_deleted(d.oid), \
        pg_stat_get_db_blocks_fetched(d.oid) - pg_stat_get_db_blocks_hit(d.oid) \
-     FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
+     FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
+     JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
      LEFT JOIN pg_stat_get_subscription(NULL) w ON subid = s.oid AND relid IS NULL \
      WHERE (subenabled OR subslotname LIKE '%of_') AND NOT pg_is_in_recovery() AND ",
     unsplit!("subname"),

@@ -207,7 +207,8 @@ async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
             UNION ALL SELECT t.typbasetype, t.typtypmod, b.depth + 1 FROM based b \
               JOIN pg_catalog.pg_type t ON t.oid = b.oid AND t.typtype = 'd') \
           SELECT pg_catalog.format_type(oid, modifier) FROM based ORDER BY depth DESC LIMIT 1), \
-         coalesce((SELECT ' COLLATE ' || pg_catalog.quote_ident(cn.nspname) || '.' || pg_catalog.quote_ident(co.collname) \
+         coalesce((SELECT ' COLLATE ' || pg_catalog.quote_ident(cn.nspname) || '.' \
+           || pg_catalog.quote_ident(co.collname) \
            FROM pg_catalog.pg_collation co JOIN pg_catalog.pg_namespace cn ON cn.oid = co.collnamespace \
            WHERE co.oid = a.attcollation AND co.oid <> 100), '') \
          FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \

@@ -23,7 +23,8 @@ const SCHEMA: &str = "pgleap_amcheck";
 const INDEXES: &str = "SELECT i.indexrelid::int8, n.nspname || '.' || x.relname, tn.nspname::text, t.relname::text, \
       pg_catalog.pg_relation_size(i.indexrelid), \
       CASE WHEN t.relispartition THEN (SELECT pg_catalog.array_agg(pn.nspname || '.' || p.relname) \
-        FROM @partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> t.oid \
+        FROM @partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid \
+          AND p.oid <> t.oid \
         JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END \
     FROM pg_catalog.pg_index i \
     JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid AND x.relkind = 'i' AND x.relpersistence = 'p' \
@@ -116,7 +117,8 @@ async fn installed_in(session: &Session, node: &Node, database: &str) -> Result<
     let context = || format!("could not look up amcheck in database \"{database}\" on node {}", node.name);
     let row = session
         .fetch_one(
-            "SELECT (SELECT n.nspname::text FROM pg_catalog.pg_extension e JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace \
+            "SELECT (SELECT n.nspname::text FROM pg_catalog.pg_extension e \
+               JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace \
                WHERE e.extname = 'amcheck'), \
              EXISTS (SELECT FROM pg_catalog.pg_available_extensions WHERE name = 'amcheck')",
             &[],
@@ -149,7 +151,8 @@ async fn check_index(
     let checked = session
         .batch_execute(&format!(
             "BEGIN; SET LOCAL lock_timeout = '30s'; SET LOCAL statement_timeout = 0; {create}\
-             SELECT {schema}.bt_index_check(c.oid::pg_catalog.regclass, true) FROM pg_catalog.pg_class c WHERE c.oid = {oid}"
+             SELECT {schema}.bt_index_check(c.oid::pg_catalog.regclass, true) FROM pg_catalog.pg_class c \
+             WHERE c.oid = {oid}"
         ))
         .await;
     session.forget_prepared();

@@ -11,7 +11,8 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
 use tokio_postgres::types::ToSql;
 
-const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, (CASE WHEN pg_catalog.pg_is_in_recovery() \
+const POSITION: &str = "SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, \
+    (CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END)::text AS lsn";
 
 const SLOTS: &str = concat!(

@@ -15,24 +15,30 @@ use tokio_postgres::{Error, Row};
 /// EXECUTE, and what a previous owner may have altered is reset.
 const PREPARE: &str = "DECLARE owner oid := OWNER; grantee regrole; \
     acl aclitem[] := ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]; BEGIN \
-    IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; END IF; \
+    IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; \
+    END IF; \
     IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
-      CREATE FUNCTION pg_temp.pgleap_read(query text, given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
+      CREATE FUNCTION pg_temp.pgleap_read(query text, \
+        given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
       AS BODY; \
     END IF; \
     FOR grantee IN SELECT DISTINCT a.grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) AS a \
       WHERE oid = to_regproc('pg_temp.pgleap_read') AND a.grantee NOT IN (0, 10) \
     LOOP EXECUTE format('REVOKE ALL ON FUNCTION pg_temp.pgleap_read FROM %s CASCADE', grantee); END LOOP; \
-    UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL WHERE oid = to_regproc('pg_temp.pgleap_read') \
+    UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL \
+    WHERE oid = to_regproc('pg_temp.pgleap_read') \
       AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
 
 /// The owner may alter the function from another session at any time. So it runs only in a superuser's session, and only
 /// as its owner, which together prove that it still is SECURITY DEFINER. The owner may also have set `search_path`.
 const BODY: &str = "BEGIN \
-    IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on' OR NOT EXISTS (SELECT FROM pg_catalog.pg_proc \
-      WHERE proname OPERATOR(pg_catalog.=) 'pgleap_read' AND pronamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() \
+    IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on' OR NOT EXISTS (SELECT \
+      FROM pg_catalog.pg_proc \
+      WHERE proname OPERATOR(pg_catalog.=) 'pgleap_read' \
+        AND pronamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() \
         AND pg_catalog.pg_get_userbyid(proowner) OPERATOR(pg_catalog.=) CURRENT_USER) \
-    THEN RAISE insufficient_privilege USING MESSAGE = 'function pgleap_read was altered, or called from another session'; END IF; \
+    THEN RAISE insufficient_privilege USING MESSAGE = 'function pgleap_read was altered, \
+    or called from another session'; END IF; \
     RETURN QUERY EXECUTE query USING given; END";
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
@@ -40,12 +46,14 @@ const LOCAL_SETTINGS: &str =
     "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
 
 /// The table's owner, if it cannot read all rows.
-const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner WHERE c.oid = to_regclass($1) \
+const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner \
+    WHERE c.oid = to_regclass($1) \
     AND NOT (has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_privilege(r.oid, relnamespace, 'USAGE') \
       AND (rolsuper OR rolbypassrls OR NOT (relrowsecurity AND relforcerowsecurity)))";
 
 /// Undoes [`pgleap_postgres::sql::NO_VIEWS`]. The functions of a view would not run as superuser here.
-const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings WHERE name = 'restrict_nonsystem_relation_kind'";
+const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings \
+    WHERE name = 'restrict_nonsystem_relation_kind'";
 
 /// The transaction that creates the temporary function under this name. `owner` is an expression for its owner's OID.
 pub(crate) fn create_function(name: &str, owner: &str) -> String {
@@ -81,7 +89,8 @@ impl<'a> Reader<'a> {
         if let Some(owner) = session.query_typed(RESTRICTED_OWNER, &[(&name, Type::TEXT)]).await?.first() {
             // A view reads with the privileges of its owner, the superuser.
             read_only = format!(
-                "{LOCAL_SETTINGS}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid FROM {relation}; \
+                "{LOCAL_SETTINGS}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid \
+                 FROM {relation}; \
                  GRANT SELECT ON pg_temp.pgleap_rows TO {}; SET LOCAL session_replication_role = origin; {read_only}",
                 ident(owner.get(0))
             );

@@ -91,18 +91,21 @@ impl Column {
         match self.type_oid {
             _ if self.has_sorted_parts => include_str!("sorted_parts.sql").replace("{column}", &column),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR if row_text & AS_UTF8 != 0 => format!(
-                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} / 4 AND pg_catalog.octet_length(pg_catalog.convert_to({column}, 'UTF8')) > {MAX_INLINE_BYTES} \
+                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} / 4 \
+                 AND pg_catalog.octet_length(pg_catalog.convert_to({column}, 'UTF8')) > {MAX_INLINE_BYTES} \
      THEN pg_catalog.sha256(pg_catalog.convert_to({column}, 'UTF8'))::text ELSE {column}::text END"
             ),
             // The first eight bytes have the type's OID. Replication does not preserve the sign of NaN.
             _ if self.has_floats => format!(
-                "CASE WHEN pg_catalog.format('%s', {column}) = 'NaN' THEN '' ELSE pg_catalog.substr(pg_catalog.record_send(ROW({column})), 9) END"
+                "CASE WHEN pg_catalog.format('%s', {column}) = 'NaN' THEN '' \
+                 ELSE pg_catalog.substr(pg_catalog.record_send(ROW({column})), 9) END"
             ),
             // 16 changed the output of this type for bytes above 127.
             oid::CHAR => format!("{column}::int4"),
             // octet_length reads the length of a stored value from its header, and decompresses nothing.
             oid::BYTEA => format!(
-                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN pg_catalog.sha256({column}) ELSE {column} END"
+                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN pg_catalog.sha256({column}) \
+                 ELSE {column} END"
             ),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR => {
                 let [one, two] = SEEDS.map(|seed| {
@@ -217,7 +220,8 @@ impl Table {
         if range.limit == 0 {
             // Nothing needs the rows in order, or more than once.
             return format!(
-                "SELECT pg_catalog.count(*) AS rows, {} AS sum FROM (SELECT {} AS h1, {} AS h2 FROM (SELECT {} AS r FROM {}{} OFFSET 0) AS x) \
+                "SELECT pg_catalog.count(*) AS rows, {} AS sum \
+                 FROM (SELECT {} AS h1, {} AS h2 FROM (SELECT {} AS r FROM {}{} OFFSET 0) AS x) \
                  AS y",
                 sum(),
                 hash(0),

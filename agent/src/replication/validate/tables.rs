@@ -28,7 +28,8 @@ WITH published AS (
   WHERE p.pubname = $1),
 own_types AS (
   WITH RECURSIVE based AS (SELECT t.oid, t.typowner AS owner FROM pg_catalog.pg_type t WHERE t.typtype <> 'd'
-    UNION ALL SELECT t.oid, b.owner FROM pg_catalog.pg_type t JOIN based b ON b.oid = t.typbasetype WHERE t.typtype = 'd')
+    UNION ALL SELECT t.oid, b.owner FROM pg_catalog.pg_type t JOIN based b ON b.oid = t.typbasetype
+    WHERE t.typtype = 'd')
   SELECT b.oid FROM based b JOIN pg_catalog.pg_roles r ON r.oid = b.owner WHERE r.rolsuper),
 keys AS (
   SELECT DISTINCT ON (i.indrelid) i.indrelid, array_agg(a.attname::text ORDER BY u.at) AS key,
@@ -51,7 +52,8 @@ keys AS (
   ORDER BY i.indrelid, i.indisprimary DESC, i.indnkeyatts, i.indexrelid)
 SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT string_agg(DISTINCT CASE
-      WHEN co.oid = 100 THEN (SELECT {DATABASE_ORDER} FROM pg_catalog.pg_database d WHERE d.datname = current_database())
+      WHEN co.oid = 100
+      THEN (SELECT {DATABASE_ORDER} FROM pg_catalog.pg_database d WHERE d.datname = current_database())
       ELSE co.collprovider::text || ' ' || co.collname || ' ' || coalesce(pg_catalog.pg_collation_actual_version(co.oid), '') END, ', ')
     FROM pg_catalog.unnest(k.collations) AS x(oid) JOIN pg_catalog.pg_collation co ON co.oid = x.oid),
   (SELECT pg_catalog.md5(string_agg(pg_catalog.quote_ident(a.attname), ',' ORDER BY a.attname::text COLLATE "C"))
@@ -70,7 +72,8 @@ SELECT n.nspname::text, c.relname::text, k.key,
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
   CASE WHEN c.relispartition THEN
     (SELECT array_agg(pn.nspname || '.' || p.relname) FROM @partition_ancestors(c.oid) AS anc(relid)
-      JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END
+      JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid
+      JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END
 FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 LEFT JOIN keys k ON k.indrelid = c.oid

@@ -22,17 +22,21 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The server needs the WAL after the oldest of these positions whether the operation has slots or not: the
 /// last checkpoint, other slots, and `wal_keep_size` before the end. The copies for streams and
 /// prefetching are dropped with their slot.
-const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
+const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), \
+      pg_last_wal_replay_lsn()) \
       ELSE pg_current_wal_lsn() END)::text AS lsn, \
     least((SELECT redo_lsn FROM pg_control_checkpoint()), \
-      (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
+      (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots \
+        WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
     @wal_keep_bytes() AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \
     (SELECT coalesce(max(extract(epoch FROM clock_timestamp() - xact_start)), 0)::bigint FROM pg_stat_activity \
       WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()) AS oldest";
 /// A standby's copies of a primary's slots are left out: only the primary can drop them.
-const SLOTS: &str = "SELECT slot_name::text AS name, coalesce(database::text, '') AS database, restart_lsn::text AS restart, \
+const SLOTS: &str = "SELECT slot_name::text AS name, coalesce(database::text, '') AS database, \
+    restart_lsn::text AS restart, \
     coalesce(greatest(age(xmin), age(catalog_xmin)), 0) AS age, \
-    CASE WHEN database IN (SELECT database FROM pg_replication_slots WHERE slot_name ~ '^pg_[0-9]+_sync_' AND NOT temporary) \
+    CASE WHEN database IN (SELECT database FROM pg_replication_slots \
+      WHERE slot_name ~ '^pg_[0-9]+_sync_' AND NOT temporary) \
       THEN substring(slot_name::text FROM '^pgleap_[0-9a-f]{6}') END AS schema_if_syncing FROM pg_replication_slots s \
     WHERE slot_name::text = ANY ($1) AND NOT temporary \
       AND NOT (pg_is_in_recovery() AND coalesce((to_jsonb(s) ->> 'synced')::boolean, false)) ORDER BY 1";

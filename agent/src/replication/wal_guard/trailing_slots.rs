@@ -135,6 +135,7 @@ pub(crate) async fn subscribes(session: &sql::Session, record: &KeepTraffic) -> 
 }
 
 async fn is_being_rewound(session: &sql::Session, slot: &OwnSlot) -> Result<bool> {
-    let sql = "SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND application_name = 'pgleap' AND datname::text = $1";
+    let sql = "SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND application_name = 'pgleap' \
+        AND datname::text = $1";
     Ok(session.execute(sql, &[&slot.database]).await.with_context(|| "could not read pg_stat_activity")? > 0)
 }

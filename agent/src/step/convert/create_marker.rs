@@ -66,7 +66,8 @@ impl CreateMarkerStep {
     async fn schema_state(&self, session: &Session, database: &str) -> Result<SchemaState> {
         let context = || format!("could not look up schema \"{}\" in database \"{database}\"", self.0.tag);
         let sql = "SELECT pg_get_userbyid(n.nspowner) = current_user AND obj_description(n.oid, 'pg_namespace') = $2, \
-                   to_regclass($3) IS NOT NULL, to_regclass($4) IS NOT NULL FROM pg_namespace n WHERE n.nspname::text = $1";
+                   to_regclass($3) IS NOT NULL, to_regclass($4) IS NOT NULL FROM pg_namespace n \
+                   WHERE n.nspname::text = $1";
         let table = format!("{}.marker", ident(&self.0.tag));
         let ddl = format!("{}.ddl", ident(&self.0.tag));
         let row = session

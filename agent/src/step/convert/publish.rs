@@ -82,7 +82,8 @@ impl PublishStep {
     async fn publication_state(&self, session: &Session, database: &str) -> Result<PublicationState> {
         // Where DDL is replicated, the publication lists its tables.
         let listed = identities::is_there(session, &self.0.publication).await?;
-        let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate AND NOT @pubviaroot(pg_publication) \
+        let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate \
+            AND NOT @pubviaroot(pg_publication) \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
         let row = session.query_opt(&session.expand(sql), &[&self.0.publication, &listed]).await;
         let row =

@@ -147,7 +147,8 @@ impl<'a> Request<'a> {
         ctl::manager(self.node).start(&settings).await?;
 
         let (session, wait) = (sql::connect_any(self.node).await?, Wait::of(DISCONNECT_TIMEOUT));
-        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgleap' AND pid <> pg_backend_pid() AND xact_start IS NOT NULL";
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+            WHERE application_name = 'pgleap' AND pid <> pg_backend_pid() AND xact_start IS NOT NULL";
         while session
             .execute(terminate, &[])
             .await

@@ -171,7 +171,8 @@ impl Request<'_> {
             subscriptions::drop_without_slot(&sql::connect(self.node, name).await?, &self.cluster.tag)
                 .await?;
             sql = format!(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {}; ALTER DATABASE {} RENAME TO {former}; {sql}",
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {}; \
+                 ALTER DATABASE {} RENAME TO {former}; {sql}",
                 literal(name),
                 ident(name)
             );
@@ -212,7 +213,8 @@ impl Request<'_> {
         };
         subscriptions::forget_nameless_origins(&session).await?;
         SubscribeStep(subscribe).subscribe(cx, slot, old_major).await?;
-        let prepare = "SELECT {schema}.note_triggers(ARRAY(SELECT t.oid FROM pg_trigger t JOIN pg_class c ON c.oid = tgrelid WHERE relnamespace <> '{schema}'::regnamespace), true), \
+        let prepare = "SELECT {schema}.note_triggers(ARRAY(SELECT t.oid FROM pg_trigger t \
+              JOIN pg_class c ON c.oid = tgrelid WHERE relnamespace <> '{schema}'::regnamespace), true), \
             {schema}.mute_triggers(true), {schema}.maintain(false)";
         target.query(prepare, &[]).await?;
         target.start(&dump.outlines).await?;

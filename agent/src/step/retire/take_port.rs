@@ -101,7 +101,8 @@ impl TakePortStep {
             return Err(StepError::unspecified(format!("Patroni has not restarted node {}", node.name))
                 .with_hint("Check its log, then retry."));
         }
-        let standbys = "SELECT FROM pg_replication_slots WHERE slot_type = 'physical' UNION ALL SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL";
+        let standbys = "SELECT FROM pg_replication_slots WHERE slot_type = 'physical' UNION ALL SELECT \
+            FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL";
         let is_alone = match sql::connect_any(node).await {
             Ok(session) => {
                 !standby::is_configured(data_dir)

@@ -208,7 +208,8 @@ async fn normalize_primary(node: &Node) -> Result<()> {
     }
     let context = || format!("could not restore normal operation on primary {}", node.name);
     let session = sql::connect_any(node).await?;
-    let sql = "SELECT pg_is_in_recovery(), current_setting('full_page_writes') = 'off' OR (SELECT full_page_writes FROM pg_control_checkpoint()), \
+    let sql = "SELECT pg_is_in_recovery(), current_setting('full_page_writes') = 'off' OR (SELECT full_page_writes \
+          FROM pg_control_checkpoint()), \
                coalesce(current_setting('primary_slot_name', true), '') LIKE 'pgleap\\_%'";
     let row = session.query_one(sql, &[]).await.with_context(context)?;
     let (standby, full_pages, seed): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));

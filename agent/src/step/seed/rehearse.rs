@@ -162,7 +162,8 @@ async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String])
         'encoding', (SELECT pg_catalog.pg_encoding_to_char(encoding) FROM pg_catalog.pg_database
                      WHERE datname IN ('postgres', 'template1') ORDER BY datname LIMIT 1),
         'reader_oid', (SELECT oid::bigint FROM pg_catalog.pg_roles WHERE rolname = current_user),
-        'databases', (SELECT pg_catalog.json_agg(datname ORDER BY datname) FROM pg_catalog.pg_database WHERE datallowconn),
+        'databases', (SELECT pg_catalog.json_agg(datname ORDER BY datname) FROM pg_catalog.pg_database \
+          WHERE datallowconn),
         'libraries', CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
                           THEN pg_catalog.current_setting('shared_preload_libraries') END)";
     let target = conninfo(upstream, Some("template1"), "pgleap");

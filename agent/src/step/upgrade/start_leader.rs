@@ -98,7 +98,8 @@ impl Step for StartLeaderStep {
                         pg_catalog.current_setting('archive_mode') AS archive_mode,
                         pg_catalog.current_setting('archive_command') AS archive_command,
                         pg_catalog.current_setting('max_logical_replication_workers') AS workers,
-                        (SELECT pg_catalog.array_agg(datname::text) FROM pg_catalog.pg_database WHERE datallowconn) AS databases",
+                        (SELECT pg_catalog.array_agg(datname::text) FROM pg_catalog.pg_database \
+                          WHERE datallowconn) AS databases",
                 &[],
             )
             .await

@@ -123,7 +123,9 @@ impl Step for StopLeaderStep {
             return Err(not_promoted(cx, node, "It is in recovery."));
         }
         wait_for_standbys(cx, node, &session).await?;
-        let standbys = "SELECT application_name || ' ' || coalesce(client_addr::text, 'local') || ' ' || state || ' sent '
+        let standbys =
+            "SELECT application_name || ' ' || coalesce(client_addr::text, 'local') || ' ' || state \
+            || ' sent '
                             || sent_lsn || ' replayed ' || coalesce(replay_lsn::text, '?')
                         FROM pg_catalog.pg_stat_replication ORDER BY 1";
         let rows = session.query(standbys, &[]).await.with_context(context)?;

@@ -52,7 +52,8 @@ impl Step for StopReplicaStep {
                 .query_one(
                     "SELECT pg_catalog.pg_is_in_recovery() AS standby,
                             pg_catalog.pg_last_wal_replay_lsn()::text AS replayed,
-                            CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS paused",
+                            CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_is_wal_replay_paused() \
+                            ELSE false END AS paused",
                     &[],
                 )
                 .await

@@ -179,7 +179,8 @@ async fn create(
     let sql = format!("BEGIN; {}", statements(definition, node.major, connect));
     session.batch_execute(&sql).await.with_context(context)?;
     let tables = concat!(
-        "INSERT INTO pg_subscription_rel SELECT oid, name::regclass, 'r', '0/0' FROM pg_subscription, unnest($3::text[]) AS name",
+        "INSERT INTO pg_subscription_rel SELECT oid, name::regclass, 'r', '0/0' \
+         FROM pg_subscription, unnest($3::text[]) AS name",
         named!()
     );
     session.execute(tables, &[&one.database, &one.name, &definition.tables]).await.with_context(context)?;

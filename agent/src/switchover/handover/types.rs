@@ -16,12 +16,14 @@ use crate::replication::link::Link;
 const MAX_NAMED: usize = 8;
 
 /// Without arrays and the row types of tables. Only the newest, because the list is sent in one message.
-const TYPES: &str = "SELECT (SELECT coalesce(jsonb_object_agg(name, id), '{}') FROM (SELECT nspname || '.' || typname, t.oid::bigint \
+const TYPES: &str = "SELECT (SELECT coalesce(jsonb_object_agg(name, id), '{}') \
+      FROM (SELECT nspname || '.' || typname, t.oid::bigint \
       FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace LEFT JOIN pg_class c ON c.oid = typrelid \
       WHERE t.oid >= 16384 AND typarray <> 0 AND coalesce(relkind, 'c') = 'c' AND nspname !~ '^(pgleap_|pg_temp)' \
       ORDER BY t.oid DESC LIMIT 2000) AS newest(name, id)), \
     ARRAY(SELECT DISTINCT concat_ws(' as ', nullif(application_name, ''), 'role ' || usename) FROM pg_stat_activity \
-      WHERE datname = current_database() AND backend_type = 'client backend' AND application_name !~ '^(pgleap$|Patroni)' ORDER BY 1)";
+      WHERE datname = current_database() AND backend_type = 'client backend' \
+        AND application_name !~ '^(pgleap$|Patroni)' ORDER BY 1)";
 
 pub(super) struct Types;
 

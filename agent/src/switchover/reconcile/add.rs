@@ -107,16 +107,20 @@ async fn insert(session: &Session, table: &OfferedTable, local: &LocalTable) -> 
 /// Foreign keys of a table: name, the other table, its owner, the key's columns in this table, and the
 /// condition for the other table `p`. A key to a partitioned table has a child constraint for each referenced
 /// partition. These are left out, because a row is in only one partition.
-const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.relname), pg_get_userbyid(t.relowner)::text, \
+const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.relname), \
+    pg_get_userbyid(t.relowner)::text, \
        array_agg(quote_ident(ca.attname) ORDER BY u.at), \
-       string_agg(format('p.%I OPERATOR(%I.%s) $1[%s]::%s', pa.attname, opn.nspname, o.oprname, u.at, format_type(pa.atttypid, -1)), ' AND ') \
-     FROM pg_constraint k CROSS JOIN LATERAL unnest(k.conkey, k.confkey, k.conppeqop) WITH ORDINALITY AS u(own, other, op, at) \
+       string_agg(format('p.%I OPERATOR(%I.%s) $1[%s]::%s', pa.attname, opn.nspname, o.oprname, u.at, \
+         format_type(pa.atttypid, -1)), ' AND ') \
+     FROM pg_constraint k CROSS JOIN LATERAL unnest(k.conkey, k.confkey, k.conppeqop) WITH ORDINALITY AS u(own, \
+       other, op, at) \
      JOIN pg_attribute ca ON ca.attrelid = k.conrelid AND ca.attnum = u.own \
      JOIN pg_attribute pa ON pa.attrelid = k.confrelid AND pa.attnum = u.other \
      JOIN pg_operator o ON o.oid = u.op JOIN pg_namespace opn ON opn.oid = o.oprnamespace \
      JOIN pg_class t ON t.oid = k.confrelid JOIN pg_namespace n ON n.oid = t.relnamespace \
      WHERE k.contype = 'f' AND k.conrelid = $1 \
-       AND NOT EXISTS (SELECT FROM pg_constraint parent WHERE parent.oid = k.conparentid AND parent.conrelid = k.conrelid) \
+       AND NOT EXISTS (SELECT FROM pg_constraint parent \
+         WHERE parent.oid = k.conparentid AND parent.conrelid = k.conrelid) \
      GROUP BY k.oid, k.conname, n.nspname, t.relname, t.relowner";
 
 /// Refuses rows whose foreign keys refer to missing rows. The server checks foreign keys by triggers, which

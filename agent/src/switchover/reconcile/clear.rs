@@ -36,7 +36,8 @@ async fn clear(view: &View, database: &Database, rows: &OfferedRowsReply) -> Res
     let origin = literal(&origin(view));
     // The origin marks this deletion, so that pgleap does not count it as a local write.
     let begin = format!(
-        "SELECT pg_replication_origin_create({origin}) WHERE NOT EXISTS (SELECT FROM pg_replication_origin WHERE roname = {origin}); \
+        "SELECT pg_replication_origin_create({origin}) WHERE NOT EXISTS (SELECT FROM pg_replication_origin \
+           WHERE roname = {origin}); \
          SELECT pg_replication_origin_session_setup({origin})"
     );
     session.batch_execute(&begin).await.with_context(context)?;

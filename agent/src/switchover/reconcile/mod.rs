@@ -117,9 +117,12 @@ impl LocalTable {
     async fn find(session: &Session, table: &OfferedTable) -> Result<LocalTable> {
         let context = || format!("could not find table {}", name_of(table));
         let sql = "SELECT c.oid, pg_get_userbyid(c.relowner)::text, \
-                   ARRAY(SELECT format_type(a.atttypid, a.atttypmod) FROM unnest($3::text[]) WITH ORDINALITY AS given(name, n) \
-                     JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname::text = given.name AND a.attnum > 0 ORDER BY n) \
-                   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname::text = $1 AND c.relname::text = $2";
+                   ARRAY(SELECT format_type(a.atttypid, a.atttypmod) \
+                     FROM unnest($3::text[]) WITH ORDINALITY AS given(name, n) \
+                     JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname::text = given.name AND a.attnum > 0 \
+                     ORDER BY n) \
+                   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+                   WHERE n.nspname::text = $1 AND c.relname::text = $2";
         let row = session
             .query_opt(sql, &[&table.schema, &table.name, &table.columns])
             .await

@@ -12,15 +12,18 @@ use super::name_of;
 const MAX_SKIPPED_VALUES: i128 = 1_000_000;
 
 /// Sequences that fill columns of a table, or of a partitioned table that it belongs to.
-const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT relid::oid FROM @partition_ancestors($1::oid) AS a(relid)) \
+const SEQUENCES: &str = "WITH relations AS (SELECT $1::oid AS oid UNION SELECT relid::oid \
+      FROM @partition_ancestors($1::oid) AS a(relid)) \
      SELECT DISTINCT a.attname::text, s.oid, s.oid::regclass::text, q.seqincrement, \
        coalesce(pg_sequence_last_value(s.oid), q.seqstart - q.seqincrement) \
      FROM relations r JOIN pg_attribute a ON a.attrelid = r.oid AND a.attnum > 0 AND NOT a.attisdropped \
      LEFT JOIN pg_attrdef f ON f.adrelid = a.attrelid AND f.adnum = a.attnum \
-     JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = a.attrelid \
+     JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass \
+       AND d.refobjid = a.attrelid \
          AND d.refobjsubid = a.attnum AND d.deptype IN ('a', 'i') \
        OR d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass \
-     JOIN pg_class s ON s.relkind = 'S' AND s.oid = CASE WHEN d.classid = 'pg_class'::regclass THEN d.objid ELSE d.refobjid END \
+     JOIN pg_class s ON s.relkind = 'S' AND s.oid = CASE WHEN d.classid = 'pg_class'::regclass THEN d.objid \
+       ELSE d.refobjid END \
      JOIN pg_sequence q ON q.seqrelid = s.oid \
      WHERE NOT q.seqcycle";
 

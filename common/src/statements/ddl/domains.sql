@@ -2,7 +2,8 @@
 -- While a cluster subscribes, such a constraint is therefore relaxed: it accepts everything in replica mode, and still
 -- applies to every other session. The original expression is part of the relaxed one, so nothing else has to be stored.
 
--- How a relaxed definition begins, exactly as PostgreSQL prints it. agent/src/replication/definitions/queries.rs removes it too.
+-- How a relaxed definition begins, exactly as PostgreSQL prints it.
+-- agent/src/replication/definitions/queries.rs removes it too.
 CREATE FUNCTION {schema}.relaxed_prefix() RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT 'CHECK (COALESCE(NULLIF(((''pgleap: ''::text || current_setting(''session_replication_role''::text))'
     ' = ''pgleap: replica''::text), false),'::text

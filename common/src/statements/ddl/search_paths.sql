@@ -1,6 +1,7 @@
 -- An apply worker has an empty search_path, and from version 17 on so has an index build. While a cluster subscribes, a
 -- function that they call and that seems to need a path is therefore lent one. Such a path ends with pg_pgleap, which
--- no schema can be named, so nothing else has to be stored. agent/src/replication/definitions/queries.rs removes it too.
+-- no schema can be named, so nothing else has to be stored.
+-- agent/src/replication/definitions/queries.rs removes it too.
 
 CREATE FUNCTION {schema}.lent_path(config text[]) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT setting FROM unnest(config) AS setting WHERE setting ~ '^search_path=.*, pg_pgleap$'

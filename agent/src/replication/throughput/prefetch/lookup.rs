@@ -18,9 +18,12 @@ const MAX_VALUE_BYTES: usize = 8 << 10;
 
 /// The statements contain users' rows, so they stay out of the log and the statistics views. A function can ignore
 /// the timeout, but not the loss of the agent.
-const SETTINGS: &str = "SET lock_timeout = '10ms'; SET statement_timeout = '5s'; SET enable_seqscan = off; SET row_security = off; \
-    SET max_parallel_workers_per_gather = 0; SET track_activities = off; SET log_min_messages = panic; SET pg_stat_statements.track = 'none'; \
-    SELECT set_config('client_connection_check_interval', '200ms', false) WHERE current_setting('server_version_num')::int >= 140000";
+const SETTINGS: &str = "SET lock_timeout = '10ms'; SET statement_timeout = '5s'; SET enable_seqscan = off; \
+    SET row_security = off; \
+    SET max_parallel_workers_per_gather = 0; SET track_activities = off; SET log_min_messages = panic; \
+    SET pg_stat_statements.track = 'none'; \
+    SELECT set_config('client_connection_check_interval', '200ms', false) \
+    WHERE current_setting('server_version_num')::int >= 140000";
 
 #[derive(Deserialize)]
 struct Column {

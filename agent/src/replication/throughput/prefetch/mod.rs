@@ -36,8 +36,10 @@ const LIMITS: &str = "SELECT least(16, (current_setting('max_connections')::int 
 
 /// The position of the slowest stream. Also terminates the lookups for which any statement waits.
 const POLL: &str = concat!(
-    "SELECT (array_agg(remote_lsn ORDER BY remote_lsn))[1]::text AS origin, (SELECT count(pg_terminate_backend(blocker)) \
-       FROM (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_get_activity(NULL) WHERE wait_event = 'relation') AS b(blocker) WHERE blocker = ANY ($2)) \
+    "SELECT (array_agg(remote_lsn ORDER BY remote_lsn))[1]::text AS origin, \
+     (SELECT count(pg_terminate_backend(blocker)) \
+       FROM (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_get_activity(NULL) \
+         WHERE wait_event = 'relation') AS b(blocker) WHERE blocker = ANY ($2)) \
      FROM pg_subscription s JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid WHERE ",
     unsplit!("subslotname"),
     " = $1"

@@ -42,8 +42,10 @@ const REVOKE: &str = "DO $$ DECLARE id regprocedure := current_setting('pgleap.f
 
 /// The forks of users' relations, by file (`$1`) or by key (`$2`). TOAST tables and their indexes are named after OIDs, so
 /// their keys name their table. Locked relations are left out.
-const RELATIONS: &str = "SELECT c.oid, c.relfilenode, key, fork, coalesce(pg_relation_size(c.oid, fork) / current_setting('block_size')::int, 0)::oid \
-    FROM pg_class c LEFT JOIN pg_index i ON indexrelid = c.oid LEFT JOIN pg_class t ON t.reltoastrelid = coalesce(indrelid, c.oid) \
+const RELATIONS: &str = "SELECT c.oid, c.relfilenode, key, fork, \
+    coalesce(pg_relation_size(c.oid, fork) / current_setting('block_size')::int, 0)::oid \
+    FROM pg_class c LEFT JOIN pg_index i ON indexrelid = c.oid \
+    LEFT JOIN pg_class t ON t.reltoastrelid = coalesce(indrelid, c.oid) \
     JOIN pg_namespace n ON n.oid = coalesce(t.relnamespace, c.relnamespace), \
       concat_ws(' ', c.relkind, nspname, coalesce(t.relname, c.relname)) AS key, unnest('{main, vm}'::text[]) AS fork \
     WHERE c.oid >= 16384 AND c.relpersistence = 'p' AND c.relkind IN ('r', 'i', 't', 'm') AND nspname !~ '^pgleap_' \
@@ -64,7 +66,8 @@ async fn install(session: &Session, schema: &str, (signature, definition): (&str
         if !sql::in_recovery(session).await? && ddl::installed(session, schema).await? != Installed::Previous
         {
             let create = format!(
-                "SELECT set_config('pgleap.local', 'internal', true), set_config('session_replication_role', 'replica', true); \
+                "SELECT set_config('pgleap.local', 'internal', true), set_config('session_replication_role', \
+                   'replica', true); \
                  CREATE FUNCTION {name} {definition}; SET LOCAL pgleap.function = {}; {REVOKE}",
                 literal(&name)
             );
@@ -82,8 +85,10 @@ pub async fn hot_pages(node: &Node, cluster: &Cluster) -> Result<HotPages> {
     let session = lease(node, globals::home(databases.iter().copied()).unwrap_or_default()).await?;
     install(&session, &cluster.tag, BUFFERS).await?;
     let sql = format!(
-        "SELECT datname::text, file, CASE fork WHEN 0 THEN 'main' ELSE 'vm' END, (block / 64)::oid, bit_or(1::int8 << (block % 64)::int) \
-         FROM {}.buffers() AS b(id int, file oid, tablespace oid, database oid, fork int2, block int8, is_dirty boolean, usage int2, pins int) \
+        "SELECT datname::text, file, CASE fork WHEN 0 THEN 'main' ELSE 'vm' END, (block / 64)::oid, \
+         bit_or(1::int8 << (block % 64)::int) \
+         FROM {}.buffers() AS b(id int, file oid, tablespace oid, database oid, fork int2, block int8, \
+           is_dirty boolean, usage int2, pins int) \
          JOIN pg_database d ON d.oid = database WHERE datname::text = ANY ($1) AND fork IN (0, 2) AND file >= 16384 \
          GROUP BY 1, 2, 3, 4 ORDER BY max(usage) DESC, sum(usage) DESC LIMIT {MAX_EXTENTS}",
         ident(&cluster.tag)
@@ -125,7 +130,8 @@ pub async fn load(node: &Node, cluster: &Cluster, pages: &HotPages) -> Result<u6
     let (hot, mut loaded) = (ranges::hottest(pages, buffers.get::<_, i64>(0).unsigned_abs()), 0);
     // A relation may have been truncated or dropped meanwhile.
     let sql = &format!(
-        "SELECT coalesce(sum({}.prewarm($1::oid, 'buffer', $2, first, last)), 0)::int8 FROM unnest($3::int8[], $4::int8[]) AS r(first, last) \
+        "SELECT coalesce(sum({}.prewarm($1::oid, 'buffer', $2, first, last)), 0)::int8 \
+         FROM unnest($3::int8[], $4::int8[]) AS r(first, last) \
          WHERE last < (SELECT pg_relation_size($1::oid, $2) / current_setting('block_size')::int)",
         ident(&cluster.tag)
     );

@@ -9,11 +9,15 @@ use pgleap_system::error::{Result, WithContext};
 /// Tables that have rows and no statistics, or have changed by a fifth. Parents come last, with their children's new sizes.
 const STALE: [&str; 2] = [
     "relkind IN ('r', 'm') AND (pg_stat_get_mod_since_analyze(c.oid) > 50 + 0.2 * reltuples \
-       OR NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid) AND (reltuples < 0 OR pg_stat_get_mod_since_analyze(c.oid) > 0) \
+       OR NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid) \
+       AND (reltuples < 0 OR pg_stat_get_mod_since_analyze(c.oid) > 0) \
          AND (pg_stat_file(pg_relation_filepath(c.oid), true)).size > 0)",
-    "relkind IN ('r', 'p') AND relhassubclass AND (WITH RECURSIVE tree(id) AS (SELECT c.oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id) \
-       SELECT sum(greatest(reltuples, 0)) > 0 AND (NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = c.oid AND stainherit) \
-         OR c.relkind = 'p' AND c.relpages < 0 AND abs(sum(greatest(reltuples, 0)) - c.reltuples) > 50 + 0.2 * c.reltuples) \
+    "relkind IN ('r', 'p') AND relhassubclass AND (WITH RECURSIVE tree(id) AS (SELECT c.oid UNION SELECT inhrelid \
+       FROM pg_inherits JOIN tree ON inhparent = id) \
+       SELECT sum(greatest(reltuples, 0)) > 0 AND (NOT EXISTS (SELECT FROM pg_statistic \
+         WHERE starelid = c.oid AND stainherit) \
+         OR c.relkind = 'p' AND c.relpages < 0 \
+         AND abs(sum(greatest(reltuples, 0)) - c.reltuples) > 50 + 0.2 * c.reltuples) \
        FROM pg_class JOIN tree ON id = oid WHERE relkind = 'r' AND id <> c.oid)",
 ];
 

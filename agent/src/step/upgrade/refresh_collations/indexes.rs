@@ -32,7 +32,8 @@ WHERE x.relkind = 'i' AND x.relpersistence <> 't' AND i.indisvalid AND (
       EXISTS (SELECT FROM unnest(i.indcollation::oid[]) AS k (oid) WHERE k.oid = ANY ($1))
    OR EXISTS (SELECT FROM pg_attribute a JOIN ordered o ON o.type = a.atttypid
               WHERE a.attrelid = i.indexrelid OR a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey))
-   OR EXISTS (SELECT FROM regexp_matches(concat(i.indexprs::text, i.indpred::text), 'inputcollid ([0-9]+)', 'g') AS m (found)
+   OR EXISTS (SELECT FROM regexp_matches(concat(i.indexprs::text, i.indpred::text), 'inputcollid ([0-9]+)', \
+     'g') AS m (found)
               WHERE m.found[1]::oid = ANY ($1)))
 ORDER BY pg_relation_size(x.oid) DESC, 1";
 
