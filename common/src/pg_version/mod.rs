@@ -118,6 +118,7 @@ features! {
         BatchedRestore: "`pg_restore --transaction-size`.",
         BuiltinLocale: "The locale provider `builtin`, and `pg_database.datlocale`.",
         FailoverSlots: "Standbys can synchronize logical slots.",
+        MaintainPrivilege: "The privilege `MAINTAIN`.",
         TransactionTimeout: "`transaction_timeout`.",
         WalSummaries: "`summarize_wal`.",
     }

@@ -1,6 +1,6 @@
 CREATE SCHEMA swarm AUTHORIZATION app;
 CREATE TABLE swarm.events (event text PRIMARY KEY);
-GRANT INSERT ON swarm.events TO app;
+GRANT ALL ON swarm.events TO app;
 SET ROLE app;
 CREATE TYPE swarm.mood AS ENUM ('first');
 CREATE TABLE swarm.large (id serial PRIMARY KEY, n int NOT NULL DEFAULT 0, filler text DEFAULT repeat('x', 100));

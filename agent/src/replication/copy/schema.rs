@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
-use pgleap_host::pg::program;
 use pgleap_postgres::Server;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
@@ -172,7 +171,11 @@ async fn describe(
         .await
         .with_context(|| "could not read the catalogs")?;
     let script = pg_dump(node, database, (tag, major), state_dir).await?;
-    let statements = [public_schema(node.major, major), &portable(&script)].concat();
+    let mut statements = [public_schema(node.major, major), &portable(&script)].concat();
+    if PgVersion(major).has(Feature::MaintainPrivilege) && !session.version().has(Feature::MaintainPrivilege)
+    {
+        statements += include_str!("revoke_maintain.sql");
+    }
     Ok(SchemaReply {
         statements,
         options: format!("{} {}", row.get::<_, &str>(0), row.get::<_, &str>(2)),
