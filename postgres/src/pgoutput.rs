@@ -14,46 +14,68 @@ impl From<TryGetError> for Malformed {
     }
 }
 
+/// The result of parsing.
 pub type Parsed<T> = Result<T, Malformed>;
 
+/// One message of the output plugin.
 pub enum Message<'m> {
     /// With the position of the commit record.
     Begin(Lsn),
+    /// Describes a table before its first change.
     Relation(Relation),
     /// An insert has no `old` row, and a delete no `new` one. Neither has an update that keeps its key an `old` one.
     Change {
+        /// The table's OID.
         relation: u32,
+        /// Otherwise it is an update or a delete.
         is_insert: bool,
+        /// The replica identity before the change.
         old: Option<Vec<Cell<'m>>>,
+        /// The row after the change.
         new: Option<Vec<Cell<'m>>>,
     },
+    /// The OIDs of the truncated tables.
     Truncate(Vec<u32>),
+    /// Any other kind.
     Other,
 }
 
+/// A table on the publisher.
 pub struct Relation {
+    /// Its OID.
     pub oid: u32,
+    /// Its schema.
     pub schema: String,
+    /// Its name.
     pub name: String,
     /// As `pg_class.relreplident`.
     pub identity: u8,
+    /// The published columns, in order.
     pub columns: Vec<Column>,
 }
 
+/// A published column.
 pub struct Column {
+    /// Its name.
     pub name: String,
+    /// The OID of its type.
     pub type_oid: u32,
+    /// Whether it is a part of the replica identity.
     pub is_in_identity: bool,
 }
 
+/// The value of one column.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Cell<'m> {
+    /// NULL.
     Null,
     /// A TOASTed value that an update has left as it was.
     Unchanged,
+    /// The value in text format.
     Text(&'m [u8]),
 }
 
+/// Parses one message.
 pub fn parse(mut message: &[u8]) -> Parsed<Message<'_>> {
     let message = &mut message;
     Ok(match message.try_get_u8()? {

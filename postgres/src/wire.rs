@@ -25,6 +25,7 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 const DATA_HEADER_BYTES: usize = 25;
 const COPY_BOTH_RESPONSE: u8 = b'W';
 
+/// One connection.
 pub struct Wire {
     socket: UnixStream,
     received: BytesMut,

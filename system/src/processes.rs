@@ -16,6 +16,7 @@ const EXITING: u64 = 0x4;
 /// A process. Its start time distinguishes it from a later one with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Child {
+    /// The process ID.
     pub pid: i32,
     started: u64,
 }
@@ -113,10 +114,12 @@ fn parse_stat(bytes: &[u8]) -> Option<Stat> {
 }
 
 impl Child {
+    /// Whether this process still runs.
     pub fn is_alive(&self) -> bool {
         stat(self.pid).is_some_and(|stat| stat.started == self.started && stat.lives)
     }
 
+    /// Its command line, in which PostgreSQL shows its activity.
     pub fn title(&self) -> String {
         let bytes = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).trim_matches(['\0', ' ']).replace('\0', " ")
@@ -128,6 +131,7 @@ impl Child {
         kill(Pid::from_raw(self.pid), Signal::SIGUSR1).is_ok()
     }
 
+    /// Asks it to exit.
     pub fn terminate(&self) {
         if self.is_alive() {
             // The process may have ended already. If the signal is refused, the process remains, and the

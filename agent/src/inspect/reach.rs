@@ -1,6 +1,7 @@
 //! Checks whether this host can reach another node's PostgreSQL in the same way as standbys and subscriptions
 //! will: by libpq, with its password file and TLS mode.
 
+use pgleap_common::quote::conninfo;
 use pgleap_host::pg;
 use pgleap_proto::agent::ReachFacts;
 use pgleap_proto::node::{Conninfo, Node};
@@ -12,9 +13,9 @@ const UNREACHABLE_MESSAGES: [&str; 6] =
 
 pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
     let to_database =
-        |login: &Conninfo| format!("{} connect_timeout=10", pg::conninfo(login, Some("postgres"), "pgleap"));
+        |login: &Conninfo| format!("{} connect_timeout=10", conninfo(login, Some("postgres"), "pgleap"));
     let sql = to_database(target);
-    let replication = format!("{} replication=true connect_timeout=10", pg::conninfo(target, None, "pgleap"));
+    let replication = format!("{} replication=true connect_timeout=10", conninfo(target, None, "pgleap"));
     let (sql, replication) = tokio::join!(
         try_statement(node, &sql, "SELECT 1"),
         try_statement(node, &replication, "IDENTIFY_SYSTEM")

@@ -39,15 +39,13 @@ impl HealthCheck {
     }
 }
 
-impl Fitness {
-    /// Of a node that has failed its check for reads.
-    fn of_failed(sample: &Sample) -> Fitness {
-        match (&sample.server, sample.fenced) {
-            (Err(_), _) | (_, Some(true)) => Fitness::Unfit,
-            (Ok(server), _) if !server.in_recovery => Fitness::Primary,
-            _ if sample.lag.is_ok() => Fitness::Lagging,
-            _ => Fitness::Unverified,
-        }
+/// Of a node that has failed its check for reads.
+fn fitness(sample: &Sample) -> Fitness {
+    match (&sample.server, sample.fenced) {
+        (Err(_), _) | (_, Some(true)) => Fitness::Unfit,
+        (Ok(server), _) if !server.in_recovery => Fitness::Primary,
+        _ if sample.lag.is_ok() => Fitness::Lagging,
+        _ => Fitness::Unverified,
     }
 }
 
@@ -100,7 +98,7 @@ pub fn evaluate(check: HealthCheck, view: NodeView<'_>, bounds: Bounds, now_us: 
     let reason = result.err().unwrap_or_default();
     let body = body(view, fresh, &reason, now_us);
     let for_reads = matches!(check, HealthCheck::Replica | HealthCheck::ReadOnly);
-    let fitness = fresh.filter(|_| for_reads && !passed).map(Fitness::of_failed);
+    let fitness = fresh.filter(|_| for_reads && !passed).map(fitness);
     Verdict { passed, alive, reason, fitness, body }
 }
 

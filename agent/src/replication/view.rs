@@ -40,13 +40,16 @@ impl View {
             )
             .with_detail("This is a bug in pgleap."));
         }
-        if !config.allows(std::path::node.local_host()?.data_dir()) {
+        let data_dir = node.local_host()?.data_dir();
+        if !config.allows(data_dir) {
             return Err(StepError::new(
                 Code::DirectoryNotPermitted,
                 format!(
                     "data directory \"{}\" of node {} is outside the directories that the agent of host {} \
                      may access",
-                    node.data_dir, node.name, config.host
+                    data_dir.display(),
+                    node.name,
+                    config.host
                 ),
             )
             .with_hint(

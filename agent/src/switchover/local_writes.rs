@@ -10,7 +10,6 @@
 
 use futures::future::try_join_all;
 use pgleap_common::units;
-use pgleap_host::pg;
 use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::sql::{self, ident};
 use pgleap_proto::Lsn;
@@ -110,13 +109,13 @@ pub(crate) fn slotless_key(facts: &SideDatabase) -> String {
 /// The local writes in a database that is not monitored. Fails if its copy has lost the slot that records them.
 pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Result<Vec<StrayRows>> {
     let server = sql::connect_any(view.node()).await?;
-    let slot = pg::slots::find(&server, view.own_slot(facts)).await?;
+    let slot = pgleap_postgres::slots::find(&server, view.own_slot(facts)).await?;
     let Some(slot) = slot.filter(|slot| slot.confirmed.is_valid()) else {
         let copies =
             concat!("SELECT FROM pg_subscription WHERE ", pgleap_common::unsplit!("subslotname"), " = $1");
         let copies = server.execute(copies, &[&view.upstream_slot(facts)]).await;
         if copies.with_context(|| "could not list subscriptions")? == 0
-            || pg::labels::get(&server, &slotless_key(facts)).await? == Some(true)
+            || pgleap_postgres::labels::get(&server, &slotless_key(facts)).await? == Some(true)
         {
             return Ok(Vec::new());
         }

@@ -57,15 +57,23 @@ const SERVER_BACKEND_TYPES: [&str; 23] = [
 /// A process as `pg_stat_activity` shows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Activity {
+    /// The process ID.
     pub pid: i32,
+    /// `backend_type`.
     pub kind: String,
+    /// The session's role.
     pub user: String,
+    /// The session's database.
     pub database: String,
+    /// `application_name`.
     pub application: String,
     /// The client's address; empty on the unix socket.
     pub address: String,
+    /// Whether it has no network connection.
     pub local: bool,
+    /// The leader of a parallel worker.
     pub leader: Option<i32>,
+    /// Whether its transaction has written anything.
     pub has_xid: bool,
 }
 
@@ -120,6 +128,7 @@ impl Activity {
         self.kind == "client backend" && !self.has_xid && all.values().any(of_its_standby)
     }
 
+    /// The process, for a message.
     pub fn describe(&self) -> String {
         format!(
             "process {} ({}) of user \"{}\" in database \"{}\", application \"{}\"",

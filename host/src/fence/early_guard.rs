@@ -27,6 +27,7 @@ pub enum Role {
     Primary,
     /// A standby that has never caught up.
     Starting,
+    /// A standby of the new cluster.
     Standby,
 }
 

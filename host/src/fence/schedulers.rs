@@ -34,6 +34,7 @@ impl Scheduler {
         *self != OLD_CRON
     }
 
+    /// Its name in `shared_preload_libraries`.
     pub const fn library(&self) -> &'static str {
         self.library
     }

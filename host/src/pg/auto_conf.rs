@@ -25,6 +25,7 @@ pub fn edit_file(path: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
         .with_context(|| format!("could not write file \"{}\"", path.display()))
 }
 
+/// The file's text with these settings replaced, or removed if their value is `None`.
 pub fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
     let mut lines: Vec<String> = old
         .lines()
@@ -40,6 +41,7 @@ pub fn edited(old: &str, changes: &[(&str, Option<&str>)]) -> String {
     lines.join("\n")
 }
 
+/// The name of the setting on this line.
 pub fn name_of(line: &str) -> String {
     line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default().to_ascii_lowercase()
 }

@@ -185,6 +185,7 @@ impl Poolers {
         tokio::spawn(hold::enforce_deadline(self.own.clone(), key, lease, Instant::now() + left));
     }
 
+    /// Checks the pooler, and prepares its move.
     pub async fn arm(&self, token: FencingToken, request: ArmPoolerRequest) -> Result<ArmPoolerReply> {
         let name = required(&request.pooler, "pooler")?.name.clone();
         let key = (token.operation.clone(), name);
@@ -274,6 +275,7 @@ impl Poolers {
         })
     }
 
+    /// Pauses an armed pooler.
     pub async fn pause(&self, token: FencingToken, request: PauseRequest) -> Result<PauseReply> {
         let key = (token.operation.clone(), request.pooler.clone());
         self.detached(key, move |poolers, key, mut slot| async move {
@@ -313,6 +315,7 @@ impl Poolers {
         .await
     }
 
+    /// Points a pooler to one of the clusters, and resumes it.
     pub async fn resume(&self, token: FencingToken, request: ResumeRequest) -> Result<ResumeReply> {
         let key = (token.operation.clone(), request.pooler.clone());
         self.detached(key, move |poolers, key, mut slot| async move {

@@ -25,8 +25,11 @@ const UNSTARTED_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The poolers on the host of a new node that takes its neighbor's place.
 pub struct Neighbors<'a> {
+    /// The step.
     pub cx: &'a Context,
+    /// The poolers of the old member.
     pub poolers: &'a [Pooler],
+    /// The new node.
     pub node: &'a Node,
 }
 

@@ -1,5 +1,7 @@
 //! When and where each task runs. `docs/design/tasks.md` says what it does.
 
+#![allow(missing_docs, reason = "that page describes each task")]
+
 use std::time::Duration;
 
 use pgleap_system::error::Code;

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::slot::SlotName;
-use pgleap_common::statements;
 use pgleap_host::fence;
 use pgleap_host::state::records;
 use pgleap_postgres::sql::{self, Session};

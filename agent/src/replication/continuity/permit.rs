@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, symlink};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use pgleap_common::statements;
 use pgleap_postgres::Server;

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use pgleap_host::pg::program;
 use pgleap_postgres::Server;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;

@@ -1,7 +1,5 @@
 //! Reads the global objects of a server, and opens sessions that may handle secrets.
 
-use std::path::Path;
-
 use pgleap_host::upgrade::altered_settings::translated;
 use pgleap_postgres::Server;
 use pgleap_postgres::lease::lease_any;

@@ -1,7 +1,6 @@
 //! Repairs a gap in replication: replays the DDL that was skipped, keeps the apply worker going while the tables are
 //! compared and copied, and closes the gap. `continuity.sql` and `gap_ddl.sql` decide; this module calls them.
 
-use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::statements::schema_of;

@@ -8,7 +8,7 @@ use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::stream;
 use pgleap_host::fence;
 use pgleap_postgres::lease::lease_any;
-use pgleap_postgres::sql::{self, ident, literal};
+use pgleap_postgres::sql::{self, ident};
 use pgleap_postgres::wire::Wire;
 use pgleap_postgres::{shared, slots};
 use pgleap_proto::Lsn;

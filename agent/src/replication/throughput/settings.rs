@@ -4,8 +4,6 @@
 //! pgleap recognizes its entries in `postgresql.auto.conf` by their unusual values, also after a crash or in a clone.
 //! `globals/read_system.sql` leaves them out, so they are not replicated.
 
-use std::path::Path;
-
 use pgleap_postgres::Server;
 use pgleap_postgres::sql::Session;
 use pgleap_proto::node::Node;

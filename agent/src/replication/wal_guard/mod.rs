@@ -32,7 +32,6 @@ use limits::{Level, level};
 use pgleap_host::state::records::{self, Record};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError};
-use pgleap_system::mounts;
 
 /// The slots of one operation on one node, and when to drop them.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]

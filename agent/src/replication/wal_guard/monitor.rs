@@ -13,7 +13,7 @@ use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::traffic::{KeptSlot, KeptWal, ReleasedSlots, StrayRows};
 use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result, StepError};
-use pgleap_system::mounts::{self, Space};
+use pgleap_system::mounts::Space;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

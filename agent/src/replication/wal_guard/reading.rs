@@ -1,7 +1,6 @@
 //! Reads from a server what the operation's slots retain there. This module only reads.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pgleap_host::fence::pause_window;

@@ -10,7 +10,7 @@ use pgleap_host::fence::pause_window;
 use pgleap_host::state::records;
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::slots::{self, Slot};
-use pgleap_postgres::sql::{self, literal};
+use pgleap_postgres::sql::{self};
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Side;
 use pgleap_system::deletions::Evidence;

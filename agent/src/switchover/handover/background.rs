@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::fence;
-use pgleap_host::pg;
 use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::{neighbors, slots, sql, subscriptions};
 use pgleap_proto::Lsn;
@@ -112,7 +111,7 @@ impl Background {
     /// Copies the unlogged tables of a database that have changed.
     pub async fn copy_unlogged_tables(&self, database: &SideDatabase) -> Result<()> {
         let session = self.session(database).await?;
-        let tables = pg::unlogged::within_limit(&session).await?;
+        let tables = pgleap_postgres::unlogged::within_limit(&session).await?;
         if tables.is_empty() || ddl::installed(&session, &self.view.cluster.tag).await? != Installed::Current
         {
             return Ok(());
@@ -131,14 +130,14 @@ impl Background {
                 (
                     LARGE_OBJECTS,
                     large_objects::compare(&self.view, &self.link, &session, name).await,
-                    !pg::large_objects::exist(&session).await?,
+                    !pgleap_postgres::large_objects::exist(&session).await?,
                 ),
                 (
                     UNLOGGED_TABLES,
                     unlogged::compare(&self.link, &session)
                         .await
                         .map(|(all, differing)| (all, differing, false)),
-                    pg::unlogged::list(&session).await?.1 == 0,
+                    pgleap_postgres::unlogged::list(&session).await?.1 == 0,
                 ),
             ];
             for (kind, result, is_empty) in results {

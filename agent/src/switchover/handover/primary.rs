@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pgleap_postgres::sql::{self, Session};
-use pgleap_proto::node::Node;
 use pgleap_proto::traffic::HandoverOptions;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
