@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tokio_postgres::NoTls;
 
 use crate::sql::{self, Session};
+use crate::{Server, ServerId};
 
 /// How long to keep an unused session. This is short, because an idle session delays DROP DATABASE and a
 /// smart shutdown.
@@ -42,7 +43,7 @@ struct Idle {
 /// The database that a session belongs to.
 #[derive(Clone, PartialEq, Eq)]
 struct DatabaseAddress {
-    socket_dir: String,
+    server: ServerId,
     port: u32,
     superuser: String,
     database: String,
@@ -58,7 +59,7 @@ pub struct Lease {
 /// Leases a session with that database.
 pub async fn lease(node: &Node, database: &str) -> Result<Lease> {
     let address = DatabaseAddress {
-        socket_dir: node.socket_dir.clone(),
+        server: node.id(),
         port: node.port,
         superuser: node.superuser.clone(),
         database: database.to_owned(),

@@ -207,7 +207,8 @@ fn list_previous_with(subscriptions: [&str; 2], lock: bool) -> String {
 pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
     let (name, identities) = (ident(schema), subscriptions.map(identity::migrate).join("\n"));
     let script = format!(
-        "{MIGRATE}{}{identities}\nSELECT {name}.list_all_tables(), {name}.track(ARRAY['{name}.local_changes'::regclass::oid]);",
+        "{MIGRATE}{}{identities}\nSELECT {name}.list_all_tables(), \
+         {name}.track(ARRAY['{name}.local_changes'::regclass::oid]);",
         scripts()
     );
     format!(

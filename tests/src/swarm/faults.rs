@@ -64,10 +64,10 @@ impl Run {
                 let session = subscriber.connect(DATABASE).await?;
                 session.batch_execute("BEGIN READ WRITE; LOCK swarm.events IN SHARE MODE").await?;
                 let reported = scenario.fleet.wait_for("the stall to be reported", REPORT_LIMIT, |status| {
-                    status
-                        .problems
-                        .iter()
-                        .any(|one| one.database == DATABASE && one.kind.starts_with("apply"))
+                    status.problems.iter().any(|one| {
+                        one.database == DATABASE && one.kind.starts_with("apply")
+                            || one.subject == "apply-locks"
+                    })
                 });
                 reported.await.map(drop)
             }

@@ -18,6 +18,7 @@ use rand::{Rng, SeedableRng};
 
 use self::application::Application;
 use self::choices::Choices;
+use self::faults::Fault;
 use crate::harness::process::Process;
 use crate::ledger::{self, Record};
 use crate::scenario::{LIMIT, Scenario};
@@ -130,6 +131,9 @@ impl Run {
             let at = held().context("no step is held")?;
             let hold = holds.remove(at);
             self.say(&hold.name);
+            if hold.name.contains("@replicate.") && self.choices.faults.contains(&Fault::BlockApply) {
+                self.inject(Fault::BlockApply).await?;
+            }
             self.disturb(false).await?;
             self.scenario.fleet.release(&hold.process, &hold.name)?;
         }
