@@ -26,7 +26,7 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             PgVersion(major).has(Feature::ApplyAsOwner),
             FORCED_ROW_SECURITY,
             "forced row-level security slows replication down, and may stop it",
-            "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished",
+            "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished, if the owner may see all rows",
         ),
         (
             PgVersion(major).has(Feature::ApplyAsOwner),

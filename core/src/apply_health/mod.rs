@@ -333,8 +333,8 @@ const CAUSES: [(&str, &str, Cause); 7] = [
     ("55000", "\" does not exist", Cause::MissingTable),
 ];
 
-const FIX_ROW_SECURITY: &str =
-    "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, and force it again after the switchover";
+const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, which shows the owner all rows there; \
+     before a switchover, run NO FORCE and FORCE in one transaction on the publisher";
 const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";
 const FIX_DOMAIN: &str = "drop the constraint of the domain, and add it again before the switchover";
 const FIX_PRIVILEGES: &str = "grant the table's owner all privileges on it";

@@ -24,7 +24,7 @@ fn run(view: &View<'_>) -> Verdict {
             Problem::error(
                 subject,
                 format!("row-level security would block replication into these tables: {}", few(tables)),
-                "Until the upgrade is finished, use ALTER TABLE ... NO FORCE ROW LEVEL SECURITY, or ALTER ROLE ... BYPASSRLS for the owner.",
+                "Until the upgrade is finished, use ALTER TABLE ... NO FORCE ROW LEVEL SECURITY, or ALTER ROLE ... BYPASSRLS for the owner. Either lets the owner see all rows.",
             )
         },
     )
