@@ -168,6 +168,23 @@ fn forced_row_security_is_suspended_for_the_apply_worker_only() {
 }
 
 #[test]
+fn partition_of_a_table_with_an_identity_needs_no_resynchronization() {
+    scenario("replay::partition_of_a_table_with_an_identity_needs_no_resynchronization", async || {
+        let pair = Pair::new(15, 18).await;
+        for (writer, other, name) in [(Side::Old, Side::New, "a"), (Side::New, Side::Old, "b")] {
+            let script = format!(
+                "CREATE TABLE {name}_all (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY) PARTITION BY RANGE (id); \
+                 CREATE TABLE {name}_rest PARTITION OF {name}_all DEFAULT; INSERT INTO {name}_all DEFAULT VALUES"
+            );
+            pair.server(writer).sql("app", &script);
+            arrived(&pair, writer, name);
+            assert_eq!(pair.server(other).sql("app", &format!("TABLE {name}_all")), "1\n");
+            pair.switch(writer).await;
+        }
+    });
+}
+
+#[test]
 fn lent_search_path_has_no_schema_in_which_others_can_create() {
     scenario("replay::lent_search_path_has_no_schema_in_which_others_can_create", async || {
         let pair = Pair::new(15, 18).await;

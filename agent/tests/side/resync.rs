@@ -316,3 +316,22 @@ fn truncate_of_a_referenced_table_does_not_stop_replication() {
         check_same(&pair, Side::Old, "after the resynchronization");
     });
 }
+
+#[test]
+fn recreated_table_with_forced_row_security_is_replicated_after_a_rollback() {
+    scenario("resync::recreated_table_with_forced_row_security_is_replicated_after_a_rollback", async || {
+        let pair = pair().await;
+        pair.old.sql(
+            "app",
+            "CREATE TABLE forced (id int PRIMARY KEY); ALTER TABLE forced OWNER TO client; \
+             ALTER TABLE forced ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; ALTER ROLE follower BYPASSRLS",
+        );
+        run_locally(&pair, Side::New, "ALTER ROLE follower BYPASSRLS");
+        pair.switch(Side::Old).await;
+        run_locally(&pair, Side::Old, "DROP TABLE forced");
+        resync(&pair, Side::Old, &["public.forced"]).await.unwrap();
+        pair.switch(Side::New).await;
+        pair.old.sql("app", "INSERT INTO forced VALUES (1)");
+        check_same(&pair, Side::Old, "after the rollback");
+    });
+}

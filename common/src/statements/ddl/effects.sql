@@ -231,7 +231,9 @@ BEGIN
       LATERAL (
         VALUES ('',
             concat_ws(' ', format_type(a.atttypid, a.atttypmod), @regcollation(nullif(a.attcollation, t.typcollation)),
-              nullif(a.attidentity, ''), nullif(@attgenerated(a), '')),
+              -- From version 17 on, a partition inherits the identity.
+              (SELECT a.attidentity FROM pg_class WHERE a.attidentity <> '' AND oid = id AND NOT relispartition),
+              nullif(@attgenerated(a), '')),
             NULL),
           (': not null', a.attnotnull::text,
             e.alter_column || CASE WHEN a.attnotnull THEN 'SET' ELSE 'DROP' END || ' NOT NULL'),

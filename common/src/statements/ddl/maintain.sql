@@ -41,8 +41,10 @@ BEGIN
   PERFORM {schema}.repair_catalogs();
   -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
   PERFORM {schema}.watch_truncates();
-  -- An older server cannot tell whether the other one needs the announcements.
-  PERFORM {schema}.watch_forced(ARRAY(SELECT oid FROM pg_class WHERE relforcerowsecurity)) WHERE {schema}.major() >= 16;
+  -- An older server cannot tell whether the other one needs the announcements. It assumes so for a rollback.
+  PERFORM {schema}.watch_forced(ARRAY(SELECT oid FROM pg_class WHERE relforcerowsecurity))
+  WHERE {schema}.major() >= 16
+    OR NOT is_publisher AND EXISTS (SELECT FROM pg_subscription WHERE subname = {schema_name} || '_r');
   -- A switchover does this itself, unless the trigger arrived in its last moment or a failover interrupted it.
   PERFORM {schema}.mute_triggers(NOT is_publisher) WHERE is_publisher <> {schema}.is_subscriber();
   IF NOT is_publisher THEN

@@ -265,6 +265,7 @@ BEGIN
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(answer -> 'roles');
     IF task.step = 'copying' THEN
       PERFORM {schema}.establish(answer -> 'definitions', false);
+      PERFORM {schema}.watch_forced(ids);
       PERFORM {schema}.set_task(t.relation, 'RESYNC', 'comparing')
       FROM {schema}.tasks() AS t
       WHERE t.step = 'copying' AND t.relation = ANY (ids || {schema}.with_descendants(task.relation))
