@@ -172,6 +172,18 @@ fn missing_tablespace_is_named_and_creating_it_resumes_replication() {
             wait_for_pending_ddl(&pair.new, "tablespace \"fast\" does not exist").await;
             create(&pair.new);
             check_same(&pair, Side::Old, "with the tablespace");
+
+            pair.old.sql(
+                "app",
+                "CREATE INDEX a ON m (id) TABLESPACE fast WHERE id > 0; SET default_tablespace = fast; \
+                 CREATE INDEX b ON m (id) TABLESPACE pg_default; ALTER TABLE m ADD CONSTRAINT c UNIQUE (id)",
+            );
+            arrived(&pair, Side::Old, "the indexes");
+            let indexes = "SELECT indexname FROM pg_indexes WHERE tablespace = 'fast' ORDER BY 1";
+            assert_eq!(pair.new.sql("app", indexes), "a\nc\n");
+            run_locally(&pair, Side::New, "DROP TABLE m");
+            resync::resync(&pair, Side::New, &["m"]).await.unwrap();
+            assert_eq!(pair.new.sql("app", indexes), "a\nc\n");
         },
     );
 }

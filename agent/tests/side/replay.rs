@@ -199,3 +199,22 @@ fn lent_search_path_has_no_schema_in_which_others_can_create() {
         }
     });
 }
+
+#[test]
+fn lending_and_removing_paths_read_no_unrelated_function() {
+    scenario("replay::lending_and_removing_paths_read_no_unrelated_function", async || {
+        let pair = Pair::new(15, 18).await;
+        let functions = "SET pgleap.local = internal; DO $$ BEGIN FOR n IN 1..2000 LOOP \
+            EXECUTE format('CREATE FUNCTION public.f%s() RETURNS int RETURN 1', n); END LOOP; END $$";
+        crate::ddl::run_locally(&pair, Side::New, functions);
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY)");
+        arrived(&pair, Side::Old, "the table");
+        let check = format!(
+            "DO $$ BEGIN PERFORM {0}.lend_paths(d, NULL), {0}.remove_lent_paths() FROM {0}.ddl d; \
+             ASSERT (SELECT seq_tup_read + idx_tup_fetch < 2000 FROM pg_stat_xact_sys_tables \
+               WHERE relname = 'pg_proc'); END $$",
+            crate::pair::TAG
+        );
+        crate::ddl::run_locally(&pair, Side::New, &check);
+    });
+}

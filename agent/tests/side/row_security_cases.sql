@@ -28,6 +28,21 @@ UPDATE m SET v = 'not forced';
 ALTER TABLE m FORCE ROW LEVEL SECURITY;
 UPDATE m SET v = 'forced again';
 COMMIT;
+-- A writer cannot suppress an announcement, even with a value that was valid.
+BEGIN;
+SELECT 'pgleap.announced_' || 'm'::regclass::oid AS parameter \gset
+SELECT set_config('pgleap.announced', format('(%s)', 'm'::regclass::oid), true);
+SAVEPOINT noted;
+UPDATE m SET v = 'rolled back';
+SELECT concat(current_setting(:'parameter', true)) AS note \gset
+ROLLBACK TO noted;
+SELECT set_config(:'parameter', :'note', true);
+UPDATE m SET v = 'after a rollback';
+SELECT current_setting(:'parameter') AS note, set_config(:'parameter', '', true) \gset
+ALTER TABLE m RESET (fillfactor);
+SELECT set_config(:'parameter', :'note', true);
+UPDATE m SET v = 'after a replay';
+COMMIT;
 RESET ROLE;
 ALTER TABLE m DISABLE TRIGGER ALL;
 SET session_replication_role = replica;

@@ -21,7 +21,7 @@ BEGIN
   INSERT INTO {schema}.ddl (role, tag, statement, settings, facts, problem)
   VALUES (role, tag, statement, settings,
     jsonb_strip_nulls(facts) || jsonb_build_object('lsn', pg_current_wal_insert_lsn()), problem);
-  PERFORM set_config('pgleap.announced', '', true);
+  PERFORM {schema}.forget_announcements();
   IF problem IS NOT NULL THEN
     RAISE WARNING USING
       MESSAGE = format('pgleap: %s is not replicated to the other cluster of the upgrade: %s', tag, problem),

@@ -300,6 +300,10 @@ LANGUAGE sql STABLE {portable} AS $$
       LATERAL (SELECT attname, alter_column, attcompression AS method FROM a) AS c
     WHERE method IN ('p', 'l')
     UNION ALL
+    SELECT 'tablespace of ' || indexrelid::regclass, 6, move, NULL, NULL, NULL
+    FROM r, pg_index, {schema}.move_index(indexrelid) AS move
+    WHERE indrelid = id AND (indisvalid OR relkind = 'p') AND move IS NOT NULL
+    UNION ALL
     SELECT 'clustered index', 6, format('%s CLUSTER ON %I', alter_table, x.relname), NULL, NULL, NULL
     FROM r, pg_index JOIN pg_class x ON x.oid = indexrelid
     WHERE indrelid = id AND indisclustered AND indisvalid
@@ -371,6 +375,25 @@ LANGUAGE sql STABLE {portable} AS $$
   FROM part
 $$;
 
+-- The names of a table's NOT NULL constraints, by column. They exist from version 18 on.
+CREATE FUNCTION {schema}.not_null_names(id oid) RETURNS jsonb LANGUAGE sql STABLE AS $$
+  SELECT coalesce(jsonb_object_agg(attname, conname), '{}')
+  FROM pg_constraint JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
+  WHERE conrelid = id AND contype = 'n' AND convalidated
+$$;
+
+CREATE FUNCTION {schema}.rename_not_null(id oid, names jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN SELECT * FROM jsonb_each_text({schema}.not_null_names(id)) WHERE value <> names ->> key LOOP
+    BEGIN
+      EXECUTE format('ALTER TABLE %s RENAME CONSTRAINT %I TO %I', id::regclass, one.value, names ->> one.key);
+    -- The name is taken, the constraint is inherited, or a child has another name for it. The rows matter more.
+    EXCEPTION WHEN duplicate_object OR invalid_table_definition OR undefined_object THEN NULL;
+    END;
+  END LOOP;
+END $$;
+
 -- A table with its descendants and the views that depend on them, each after what it depends on. Materialized views are
 -- included if their rows can be sent.
 CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE {portable} AS $$
@@ -393,6 +416,7 @@ CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE
       'kind', relkind,
       'owner', pg_get_userbyid(relowner),
       'shape', {schema}.shape(id),
+      'not_null_names', {schema}.not_null_names(id),
       'ancestors', {schema}.names({schema}.ancestors(id)),
       'has_other_owner', {schema}.has_other_owner(id),
       'published', EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = id AND prpubid = {schema}.publication()),
@@ -479,6 +503,12 @@ DECLARE
     FROM jsonb_array_elements(definitions) AS d, {schema}.relation(d -> 'name') AS t, {schema}.memberships(t) AS m
     WHERE before_copy AND NOT d -> 'parts' @> jsonb_build_array(jsonb_build_object('key', replace(m.key, '"', '')))
   );
+  -- By table: the publisher's names, or else the present ones.
+  not_null_names jsonb := (
+    SELECT jsonb_object_agg(d ->> 'name',
+      {schema}.not_null_names({schema}.relation(d -> 'name')) || coalesce(d -> 'not_null_names', '{}'))
+    FROM jsonb_array_elements(definitions) AS d
+  );
   one record;
 BEGIN
   PERFORM {schema}.set_muted(false);
@@ -493,6 +523,9 @@ BEGIN
       PERFORM {schema}.restore_checks(id, {schema}.empty_without_checks(id, false));
     END IF;
     EXECUTE format('ALTER TABLE %s OWNER TO %I', id::regclass, definition ->> 'owner');
+    -- Before it inherits them. A new partition takes its parent's names, as with PARTITION OF.
+    PERFORM {schema}.rename_not_null(id, {schema}.not_null_names({schema}.relation(definition #> '{ancestors,0}'))
+      || (not_null_names -> (definition ->> 'name')));
     ids := ids || id;
     wanted := array_append(wanted, coalesce(nullif(definition -> 'parts', 'null'), '[]'));
   END LOOP;

@@ -268,11 +268,12 @@ BEGIN
   RETURN QUERY
     SELECT {schema}.key(k.tableoid, k.oid) || ': definition', {schema}.normalized(definition), k.xmin, k.cmin,
       format('%s ADD CONSTRAINT %I %s', alter_table, k.conname, definition)
+        || concat(CASE WHEN k.contype IN ('p', 'u', 'x') THEN '; ' || {schema}.move_index(k.conindid) END)
     FROM pg_constraint k, pg_get_constraintdef(k.oid) AS definition
     WHERE k.conrelid = id AND (k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0);
   RETURN QUERY
     SELECT {schema}.key(c.tableoid, c.oid) || ': definition', {schema}.normalized(definition), written.xmin,
-      written.cmin, definition
+      written.cmin, CASE c.reltablespace WHEN 0 THEN definition ELSE {schema}.create_index(c.oid) END
     FROM pg_index i
       JOIN pg_class c ON c.oid = i.indexrelid,
       pg_get_indexdef(c.oid) AS definition,

@@ -299,6 +299,7 @@ BEGIN
       PERFORM {copy}.copy_again(ids, answer -> 'definitions');
       RETURN;
     END IF;
+    PERFORM {schema}.refuse_forced(ids);
     PERFORM {schema}.set_task(t, 'RESYNC', 'copying', jsonb_build_object('failures', {schema}.copy_failures()))
     FROM unnest(ids) AS t;
     PERFORM {schema}.track(ids), {schema}.add_equality(ids);

@@ -212,6 +212,29 @@ BEGIN
   RETURN (source ->> 'statement') || E'\nRESTART ' || last;
 END $$;
 
+-- pg_get_indexdef omits the tablespace. That of the database is named only to override default_tablespace.
+CREATE FUNCTION {schema}.create_index(id oid) RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (
+    SELECT concat(left(definition, length(definition) - length(predicate)),
+      (
+        SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace s, pg_database
+        WHERE datname = current_database() AND s.oid = coalesce(nullif(reltablespace, 0), dattablespace)
+          AND (reltablespace <> 0 OR relkind = 'i' AND current_setting('default_tablespace') <> '')
+      ),
+      predicate)
+    FROM pg_index JOIN pg_class c ON c.oid = indexrelid, pg_get_indexdef(id) AS definition,
+      concat(' WHERE ' || pg_get_expr(indpred, indrelid)) AS predicate
+    WHERE indexrelid = id
+  );
+END $$;
+
+-- The statement that moves an index to its tablespace. NULL if that is the database's.
+CREATE FUNCTION {schema}.move_index(id oid) RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT format('ALTER INDEX %s SET TABLESPACE %I', id::regclass, spcname)
+  FROM pg_class c JOIN pg_tablespace s ON s.oid = reltablespace WHERE c.oid = id
+$$;
+
 -- Whether a statement may refer to a temporary table of this session.
 CREATE FUNCTION {schema}.names_temporary_table(statement text) RETURNS boolean LANGUAGE sql STABLE AS $$
   SELECT pg_my_temp_schema() <> 0
@@ -275,11 +298,12 @@ BEGIN
     IF source ->> 'outline' ~* '\mUSING\s+INDEX\M' AND source ->> 'outline' !~ ',' THEN
       statements := statements || ARRAY(
         SELECT format('ALTER TABLE %s ADD CONSTRAINT %I %s', first::regclass, conname, pg_get_constraintdef(oid))
+          || concat('; ' || {schema}.move_index(conindid))
         FROM pg_constraint WHERE conrelid = first AND contype IN ('p', 'u') AND {schema}.is_written(xmin, cmin, span)
       );
     END IF;
   WHEN tag = 'CREATE INDEX' AND (SELECT relkind = 'i' FROM pg_class WHERE oid = first) THEN
-    statements := ARRAY[pg_get_indexdef(first)];
+    statements := ARRAY[{schema}.create_index(first)];
     -- The agent builds a large index concurrently, as superuser. Parsing a constant of a user's type could run the
     -- user's code.
     IF pg_table_size((SELECT indrelid FROM pg_index WHERE indexrelid = first)) > {later}

@@ -29,25 +29,50 @@ BEGIN
   END LOOP;
 END $$;
 
--- Announces a table once per transaction. A parameter lists those announced, because reading a table would make
--- serializable transactions conflict. A subscriber with an older SQL version ignores the row.
+-- Announces a table once per transaction, and notes that in table state. A parameter has the note's address, because a
+-- search would make serializable transactions conflict. Any user can set it, so only the note counts.
+-- A subscriber with an older SQL version ignores the announcement.
 CREATE FUNCTION {schema}.announce_forced(relation oid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off
 SET enable_tidscan = on AS $$
 DECLARE
-  announced text := concat(current_setting('pgleap.announced', true));
+  parameter text := 'pgleap.announced_' || relation;
+  note tid := nullif(current_setting(parameter, true), '');
+  of_key text := 'announced in ' || txid_current();
   sent tid;
 BEGIN
-  IF strpos(announced, format('(%s)', relation)) > 0 THEN RETURN; END IF;
-  PERFORM set_config('pgleap.announced', format('%s(%s)', announced, relation), true);
+  IF (SELECT key = of_key AND seq = relation::int FROM {schema}.state WHERE ctid = note) THEN RETURN; END IF;
   -- The trigger outlasts NO FORCE. An older snapshot may miss a later FORCE.
-  IF {schema}.is_subscriber() OR current_setting('transaction_isolation') = 'read committed'
+  IF current_setting('transaction_isolation') = 'read committed'
     AND NOT (SELECT relrowsecurity AND relforcerowsecurity FROM pg_class WHERE oid = relation)
   THEN
     RETURN;
   END IF;
+  INSERT INTO {schema}.state (pid, key, seq) VALUES (pg_backend_pid(), of_key, relation::int) RETURNING ctid INTO note;
+  PERFORM set_config(parameter, note::text, true);
+  IF {schema}.is_subscriber() THEN RETURN; END IF;
   INSERT INTO {schema}.copied (columns)
   VALUES ((pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names) RETURNING ctid INTO sent;
   DELETE FROM {schema}.copied WHERE ctid = sent;
+END $$;
+
+CREATE FUNCTION {schema}.forget_announcements() RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  DELETE FROM {schema}.state WHERE pid = pg_backend_pid() AND key = 'announced in ' || txid_current();
+END $$;
+
+-- A table synchronization worker receives no announcements, and only the server log would have its error.
+CREATE FUNCTION {schema}.refuse_forced(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  fix text := (
+    SELECT string_agg(format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', c.oid::regclass), '; ' ORDER BY c.oid)
+    FROM pg_class c JOIN pg_authid r ON r.oid = relowner
+    WHERE c.oid = ANY ({schema}.logged(tables)) AND relrowsecurity AND relforcerowsecurity
+      AND NOT (rolsuper OR rolbypassrls)
+  );
+BEGIN
+  IF fix IS NULL OR {schema}.major() < 16 THEN RETURN; END IF;
+  RAISE 'PostgreSQL % cannot copy into a table with forced row-level security; on the publisher, run %, which shows '
+    'the owner all rows, and restore FORCE after the resynchronization', {schema}.major(), fix;
 END $$;
 
 -- Whether another role could read hidden rows while FORCE is suspended. The functions of its tables can run in the same

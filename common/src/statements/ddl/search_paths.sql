@@ -1,6 +1,6 @@
 -- An apply worker has an empty search_path, and from version 17 on so has an index build. While a cluster subscribes, a
 -- function that they call and that seems to need a path is therefore lent one. Such a path ends with pg_pgleap, which
--- no schema can be named, so nothing else has to be stored.
+-- no schema can be named, so the catalog always shows which paths are lent.
 -- agent/src/replication/definitions/queries.rs removes it too.
 
 CREATE FUNCTION {schema}.lent_path(config text[]) RETURNS text LANGUAGE sql IMMUTABLE AS $$
@@ -114,10 +114,60 @@ CREATE FUNCTION {schema}.names_function(statement text, name text) RETURNS boole
     AND statement ~* ('\W' || regexp_replace(name, '([ -/:-@[-^`{-~])', '\\\1', 'g') || '\\?"?\s*\(')
 $$;
 
+-- Two lists in table state save scans of pg_proc: the functions that rows have needed ('row functions'), and those that
+-- have been lent a path ('lent paths'). Function 0 marks a list as complete, which it is not after a crash, a failover
+-- or a migration. `maintain` keeps rows with this process and time.
+CREATE FUNCTION {schema}.note_function(list text, id oid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  INSERT INTO {schema}.state (pid, key, seq, at) SELECT -1, list, id::int, 'infinity'
+  WHERE NOT EXISTS (SELECT FROM {schema}.state WHERE pid = -1 AND key = list AND seq = id::int);
+END $$;
+
+-- NULL if the list is incomplete.
+CREATE FUNCTION {schema}.noted_functions(list text) RETURNS oid[] LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  RETURN (SELECT array_agg(seq::oid) FROM {schema}.state WHERE pid = -1 AND key = list HAVING bool_or(seq = 0));
+END $$;
+
+-- The functions that a statement names, or that the objects which it has changed use.
+CREATE FUNCTION {schema}.functions_of(entry {schema}.ddl, upcoming text) RETURNS oid[] LANGUAGE plpgsql AS $$
+DECLARE objects jsonb := {schema}.recall('replay') -> 'objects';
+BEGIN
+  RETURN ARRAY(
+    WITH RECURSIVE used(class, id) AS (
+      SELECT 'pg_proc'::regclass::oid, unnest(ARRAY(SELECT oid FROM pg_proc WHERE proname = word))
+      FROM regexp_matches(replace(concat_ws(' ', entry.statement, upcoming), '\"', '"'),
+          '("[^"]+"|(?:[\w$]|[^[:ascii:]])+)\s*\(', 'g') AS m,
+        {schema}.unquoted(m[1]) AS word
+      UNION SELECT (o ->> 0)::oid, (o ->> 1)::oid FROM jsonb_array_elements(objects) AS o
+      UNION
+      SELECT 'pg_class'::regclass::oid, {schema}.relation(d -> 'name')
+      FROM jsonb_array_elements(entry.facts -> 'definitions') AS d
+      UNION
+      SELECT next.*
+      FROM used,
+        LATERAL (
+          -- Its constraints, indexes and other parts. Its partitions add no function.
+          SELECT classid, objid FROM pg_depend
+          WHERE (refclassid, refobjid) = (class, id) AND deptype IN ('a', 'i', 'e')
+            AND NOT EXISTS (SELECT FROM pg_inherits WHERE (inhrelid, inhparent) = (objid, id) OFFSET 0)
+          UNION ALL
+          SELECT refclassid, refobjid FROM pg_depend
+          WHERE (classid, objid) = (class, id)
+            -- IS TRUE keeps the planner from reading the dependents of all functions.
+            AND (refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)) IS TRUE
+          OFFSET 0
+        ) AS next
+    )
+    SELECT id FROM used WHERE class = 'pg_proc'::regclass AND id >= 16384
+  );
+END $$;
+
 -- NULL removes the lent path.
 CREATE FUNCTION {schema}.set_path(id oid, path text) RETURNS void LANGUAGE plpgsql
 SET pgleap.local = 'internal' SET session_replication_role = replica AS $$
 BEGIN
+  PERFORM {schema}.note_function('lent paths', id) WHERE path IS NOT NULL;
   -- ALTER FUNCTION does not lock the function, whose owner may just have given it a path.
   PERFORM FROM pg_proc
   WHERE oid = id AND {schema}.lent_path(proconfig) IS DISTINCT FROM 'search_path=' || path
@@ -131,13 +181,25 @@ END $$;
 CREATE FUNCTION {schema}.lend_paths(entry {schema}.ddl, upcoming text) RETURNS void
 LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
-  -- The trusted schemas may have changed.
-  reviews_all boolean := entry.tag IS NULL OR concat(entry.tag, entry.statement) ~* 'SCHEMA|OWNED';
+  noted oid[] := CASE WHEN entry.tag IS NOT NULL THEN {schema}.noted_functions('row functions') END;
+  -- The trusted schemas may have changed, or `apply` has removed the paths.
+  reviews_all boolean := noted IS NULL OR concat(entry.tag, entry.statement) ~* 'SCHEMA|OWNED|EXTENSION'
+    OR entry.tag ^@ 'ALTER' AND entry.statement ~* 'search_path';
+  -- A function's text may name an object before it exists.
+  object text := lower(substring(split_part(entry.facts ->> 'object', '(', 1) FROM '([^."]*)"?$'));
+  candidates oid[];
   one record;
 BEGIN
+  IF noted IS NULL THEN
+    candidates := ARRAY(SELECT oid FROM pg_proc WHERE oid >= 16384 AND prolang > 13);
+    PERFORM {schema}.note_function('row functions', 0), {schema}.note_function('lent paths', 0);
+  ELSE
+    candidates := {schema}.functions_of(entry, upcoming)
+      || ARRAY(SELECT oid FROM pg_proc WHERE oid = ANY (noted) AND (reviews_all OR strpos(lower(prosrc), object) > 0));
+  END IF;
   FOR one IN
     SELECT p.oid AS id, proname, pronamespace, proowner, prosrc FROM pg_proc p
-    WHERE p.oid >= 16384 AND prolang > 13 AND prokind = 'f' AND pronamespace <> '{schema}'::regnamespace
+    WHERE p.oid = ANY (candidates) AND prolang > 13 AND prokind = 'f' AND pronamespace <> '{schema}'::regnamespace
       AND CASE
         WHEN concat(proconfig) ~ '[{,"]search_path=' THEN {schema}.lent_path(proconfig) IS NOT NULL
           AND (reviews_all OR {schema}.names_function(entry.statement, proname))
@@ -146,6 +208,7 @@ BEGIN
       END
   LOOP
     CONTINUE WHEN NOT {schema}.is_replicated(one.pronamespace::regnamespace::text);
+    PERFORM {schema}.note_function('row functions', one.id);
     PERFORM {schema}.set_path(one.id, CASE WHEN {schema}.needs_path(one.prosrc, one.pronamespace)
       THEN {schema}.path_for(one.proname, one.pronamespace, one.proowner, entry) END);
   END LOOP;
@@ -153,6 +216,9 @@ END $$;
 
 CREATE FUNCTION {schema}.remove_lent_paths() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM {schema}.set_path(oid, NULL) FROM pg_proc
-  WHERE oid >= 16384 AND prokind = 'f' AND proconfig::text LIKE '%pg_pgleap%';
+  PERFORM {schema}.set_path(id, NULL)
+  FROM unnest(coalesce({schema}.noted_functions('lent paths'), ARRAY(
+    SELECT oid FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND proconfig::text LIKE '%pg_pgleap%'
+  ))) AS id
+  WHERE id <> 0;
 END $$;
