@@ -179,6 +179,24 @@ fn rewrite_during_the_copy_changes_the_rows_once() {
 }
 
 #[test]
+fn validation_awaits_a_resynchronization_and_still_finds_other_differences() {
+    scenario("resync::validation_awaits_a_resynchronization_and_still_finds_other_differences", async || {
+        let pair = pair().await;
+        for table in ["m", "n"] {
+            pair.old.sql("app", &format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"));
+        }
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(&pair, Side::New, "DELETE FROM m; DELETE FROM n");
+        let output = with(&pair, Side::New, &["m"], async |resync| {
+            resync.begin(&[]).await?;
+            let tables = vec!["m".into(), "n".into()];
+            resync.validate(resync.compare.progress(&Validate { tables, ..Validate::default() })?).await
+        });
+        assert_eq!(Vec::from_iter(output.await.unwrap().differing.iter().map(|one| &one.table)), ["public.n"]);
+    });
+}
+
+#[test]
 fn rewritten_table_is_compared_and_repaired() {
     scenario("resync::rewritten_table_is_compared_and_repaired", async || {
         let pair = pair().await;
@@ -333,5 +351,46 @@ fn recreated_table_with_forced_row_security_is_replicated_after_a_rollback() {
         pair.switch(Side::New).await;
         pair.old.sql("app", "INSERT INTO forced VALUES (1)");
         check_same(&pair, Side::Old, "after the rollback");
+    });
+}
+
+#[test]
+fn forced_row_security_is_named_and_each_attempt_has_two_events() {
+    scenario("resync::forced_row_security_is_named_and_each_attempt_has_two_events", async || {
+        let pair = pair().await;
+        pair.old.sql(
+            "app",
+            "CREATE TABLE m (id int PRIMARY KEY); ALTER ROLE follower BYPASSRLS; \
+             ALTER TABLE m OWNER TO client, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+        );
+        arrived(&pair, Side::Old, "the table");
+        run_locally(&pair, Side::New, "ALTER TABLE m ADD extra int");
+        let fix = "ALTER TABLE public.m NO FORCE ROW LEVEL SECURITY";
+        let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
+        assert!(error.evidence.concat().contains(fix), "{error:?}");
+        pair.old.sql("app", fix);
+        resync(&pair, Side::New, &["m"]).await.unwrap();
+
+        let events =
+            pgleap_host::state::events::collect(&pair.place.config.state_dir, OPERATION, &[]).unwrap();
+        let events = events.iter().filter(|event| event.message.contains("resynchronize"));
+        let verbs = Vec::from_iter(events.filter_map(|event| event.message.split(' ').nth(2)));
+        assert_eq!(verbs, ["began", "could", "began", "resynchronized"]);
+    });
+}
+
+#[test]
+fn recreated_tables_keep_the_names_of_not_null_constraints() {
+    scenario("resync::recreated_tables_keep_the_names_of_not_null_constraints", async || {
+        let pair = pair().await;
+        pair.old.sql(
+            "app",
+            "CREATE TABLE p (id int CONSTRAINT own NOT NULL PRIMARY KEY) PARTITION BY LIST (id); \
+             CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1); CREATE TABLE p2 PARTITION OF p DEFAULT",
+        );
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(&pair, Side::New, "DROP TABLE p2; ALTER TABLE p ADD extra int");
+        resync(&pair, Side::New, &["p"]).await.unwrap();
+        assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_constraint WHERE conname = 'own'"), "3\n");
     });
 }

@@ -1,12 +1,12 @@
 //! Adds replication problems to the status of an operation that is ready for switchover, or stopped then.
 
-use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::OperationStatus;
+use pgleap_proto::{Code, Diagnostic};
 
 use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
 use pgleap_core::apply_health::{
-    CONFLICTS, DDL, Follower, Kind, Problem, of_condition, problems, time_to_apply,
+    CONFLICTS, DDL, Follower, Kind, Problem, of_condition, problems, resync, time_to_apply,
 };
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Lifecycle};
@@ -56,6 +56,9 @@ pub(super) fn certain_problems(
 fn next(operation: &Operation, found: &[Problem]) -> String {
     let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
     let verb = if writer == Side::Old { "switchover" } else { "reverse" };
+    if let Some(failed) = found.iter().find(|problem| problem.code == Code::TableResyncFailed) {
+        return format!("{}   (after fixing the cause)", resync(cluster, &failed.database, &failed.subject));
+    }
     if found.iter().all(|problem| matches!(problem.kind, Kind::Conflicts | Kind::Slow)) {
         return format!("pgleap {verb} {cluster} --accept {CONFLICTS}   (after repairing these rows)");
     }

@@ -75,8 +75,11 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         }
         Code::ResyncInProgress => (format!("table {subject} is being resynchronized on {name}"), WAIT.into()),
         Code::TableResyncFailed => (
-            format!("could not resynchronize table {subject} on {name}: {cause}"),
-            format!("Fix the cause, and then run \"{}\".", resync(follower, database, subject)),
+            format!(
+                "could not resynchronize table {subject} on {name}: {}",
+                cause.trim_start_matches("failed: ")
+            ),
+            format!("Fix the cause, and then run \"{}\".", resync(follower.cluster, database, subject)),
         ),
         Code::DdlStillRunning => (
             format!("{name} is still running {what}, which has completed on the {writer} cluster"),

@@ -155,9 +155,11 @@ impl Problem {
 
     /// The problem as a reason to refuse a switchover.
     pub fn blocker(&self) -> Blocker {
+        // The agents refuse a switchover to an incomplete table, whatever is accepted.
+        let is_resync = matches!(self.code, Code::TableResyncFailed | Code::ResyncInProgress);
         Blocker {
             diagnostic: Some(self.diagnostic()),
-            accept: self.kind.accepted_as().into_iter().map(str::to_owned).collect(),
+            accept: self.kind.accepted_as().filter(|_| !is_resync).into_iter().map(str::to_owned).collect(),
             items: self.evidence.clone(),
         }
     }
@@ -378,9 +380,9 @@ impl Cause {
 }
 
 /// The command that resynchronizes a table. Patterns have no quotes, so those of identifiers are removed.
-fn resync(follower: Follower<'_>, database: &str, table: &str) -> String {
+pub fn resync(cluster: &str, database: &str, table: &str) -> String {
     let (database, table) = (sh(database), sh(&table.replace('"', "")));
-    format!("pgleap resync {} --database {database} --tables {table}", follower.cluster)
+    format!("pgleap resync {cluster} --database {database} --tables {table}")
 }
 
 /// What to do about a failing apply worker.
@@ -398,7 +400,7 @@ fn failure_hint(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Str
     let manual = manual_fix(follower, state, cause);
     match table {
         "" => format!("On {manual}"),
-        table => format!("Run \"{}\". Or, on {manual}", resync(follower, &state.database, table)),
+        table => format!("Run \"{}\". Or, on {manual}", resync(follower.cluster, &state.database, table)),
     }
 }
 

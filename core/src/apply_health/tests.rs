@@ -205,6 +205,7 @@ fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
     ] {
         let follower = Follower { cluster: "shop", side: Side::New, node: &Node::default() };
         let found = problems(follower, &observation, MAX_AGE).remove(0);
+        assert!(found.blocker().accept.is_empty() && !found.message.contains("failed:"), "{found:?}");
         assert!(
             found.code == Code::TableResyncFailed && found.certain && found.needs_attention(),
             "{found:?}"

@@ -1,8 +1,14 @@
-//! Reports a user's session that blocks an apply worker, until the heartbeat shows every stall from the phase `route` on.
+//! Reports an apply worker that is blocked, fails or is missing. From the phase `route` on, the samples show that.
 
 use std::sync::Arc;
 
-use pgleap_postgres::sql;
+use async_trait::async_trait;
+use pgleap_host::pg::apply::ApplyWatch;
+use pgleap_host::task::Task;
+use pgleap_postgres::Server;
+use pgleap_postgres::sql::{self, Session};
+use pgleap_proto::traffic::ApplyState;
+use pgleap_system::clock::now_us;
 use pgleap_system::error::{Result, StepError, WithContext};
 
 use crate::monitor::node::MonitoredNode;
@@ -14,8 +20,46 @@ const BLOCKERS: &str = "SELECT worker.datname::text, blocker.pid
       AND blocker.backend_type = 'client backend' AND blocker.application_name !~ '^pgleap(_|$)'
     ORDER BY 1, 2 LIMIT 1";
 
-pub(super) async fn check(monitored: Arc<MonitoredNode>) -> Result<()> {
-    let session = sql::connect_any(&monitored.node).await?;
+pub(super) struct Stalls {
+    monitored: Arc<MonitoredNode>,
+    workers: ApplyWatch,
+}
+
+impl Stalls {
+    pub fn new(monitored: Arc<MonitoredNode>) -> Stalls {
+        Stalls { monitored, workers: ApplyWatch::default() }
+    }
+}
+
+#[async_trait]
+impl Task for Stalls {
+    async fn round(&mut self) -> Result<()> {
+        let MonitoredNode { node, cluster, .. } = &*self.monitored;
+        let session = sql::connect_any(node).await?;
+        let states =
+            self.workers.observe(&session, &cluster.tag, node.local_host()?.data_dir(), now_us()).await?;
+        check_locks(&self.monitored, &session).await?;
+        states.iter().try_for_each(|state| check_worker(state, &node.name))
+    }
+}
+
+fn check_worker(state: &ApplyState, node: &str) -> Result<()> {
+    let ApplyState { database, subscription, log, .. } = state;
+    let mut hint = format!("Fix the cause on node {node}; see its server log: {log}.");
+    let cause = if state.disabled {
+        hint = format!("In that database on node {node}, run ALTER SUBSCRIPTION {subscription} ENABLE.");
+        "its subscription is disabled"
+    } else if state.failing_ms > 0 {
+        state.error.first().map_or("its apply worker is not running", String::as_str)
+    } else {
+        return Ok(());
+    };
+    Err(StepError::unspecified(format!("replication of database \"{database}\" has stopped: {cause}"))
+        .with_detail(state.error.join("\n"))
+        .with_hint(hint))
+}
+
+async fn check_locks(monitored: &MonitoredNode, session: &Session) -> Result<()> {
     let row = session.query_opt(BLOCKERS, &[&monitored.cluster.tag]).await;
     let Some(row) = row.with_context(|| "could not check the apply workers' locks")? else { return Ok(()) };
     let database: &str = row.get(0);
@@ -23,4 +67,22 @@ pub(super) async fn check(monitored: Arc<MonitoredNode>) -> Result<()> {
     let message = format!("replication of database \"{database}\" is waiting for a lock of process {pid}");
     Err(StepError::unspecified(message)
         .with_hint(format!("End its transaction on node {}.", monitored.node.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_missing_and_disabled_workers_are_reported() {
+        let missing = ApplyState { failing_ms: 1, ..ApplyState::default() };
+        for (state, text) in [
+            (ApplyState { error: vec!["ERROR: duplicate key".into()], ..missing.clone() }, "duplicate key"),
+            (missing, "not running"),
+            (ApplyState { disabled: true, ..ApplyState::default() }, "disabled"),
+        ] {
+            assert!(check_worker(&state, "n1").unwrap_err().message.contains(text), "{text}");
+        }
+        assert!(check_worker(&ApplyState { running: true, ..ApplyState::default() }, "n1").is_ok());
+    }
 }

@@ -39,7 +39,7 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     node.repeat(&table::LIST_DDL, ddl::list);
     node.spawn(&table::GLOBALS, globals::Globals::new);
     node.spawn(&table::DEFERRED_DDL, ddl::Deferred::new);
-    node.repeat(&table::APPLY_LOCKS, apply_locks::check);
+    node.spawn(&table::APPLY_LOCKS, apply_locks::Stalls::new);
     node.spawn(&table::COUNTERS, counters::Lead::new);
     node.repeat(&table::RESYNC, resync::copy);
     node.repeat(&table::COMPARE, resync::compare);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, Validate};
 use pgleap_proto::traffic::{Cluster, Condition};
+use pgleap_system::clock::now_us;
 use pgleap_system::error::{Code, Result};
 use pgleap_system::report::Reporter;
 
@@ -12,6 +13,9 @@ use crate::monitor::node::MonitoredNode;
 use crate::replication::continuity::is_publisher;
 use crate::replication::resync::Resync;
 use crate::replication::validate::request::{Compare, in_background};
+
+/// Rounds continue for this long after a failure, so that it becomes an event.
+const REPORT_FAILURE_US: i64 = 10_000_000;
 
 /// The databases that have work for [`Resync`].
 pub(super) struct Due<'a> {
@@ -43,8 +47,14 @@ fn is_in_progress(condition: &Condition) -> bool {
     condition.is(Code::ResyncInProgress) && condition.cause.is_empty()
 }
 
+fn has_just_failed(condition: &Condition) -> bool {
+    condition.is(Code::TableResyncFailed) && now_us() - condition.since_us < REPORT_FAILURE_US
+}
+
 pub(super) async fn copy(monitored: Arc<MonitoredNode>) -> Result<()> {
-    let Some(due) = Due::of(&monitored, is_in_progress) else { return Ok(()) };
+    let Some(due) = Due::of(&monitored, |one| is_in_progress(one) || has_just_failed(one)) else {
+        return Ok(());
+    };
     due.resync().advance().await
 }
 

@@ -1,12 +1,15 @@
 //! Loads a large table with the code of the logical copy, while the subscription keeps running. `resync_load.sql` has
-//! the state. A load outlives the caller that started it, and a node has one at a time.
+//! the state. A load outlives the caller that started it, and a node has one at a time. Its failure or panic fails
+//! the next rounds of the task `resync`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use pgleap_common::statements::schema_of;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_postgres::sql::literal;
@@ -31,6 +34,8 @@ const MAX_JOBS: usize = 4;
 /// Bounds a transaction, which the subscriber's own slots decode before version 16.
 const MAX_RANGE_BYTES: u64 = 256 << 20;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a failed load fails the task's rounds. That is too short to need attention, unless the next one fails too.
+const FAILURE_TTL: Duration = Duration::from_secs(20);
 
 /// By the subscriber's data directory.
 static LOADS: Mutex<BTreeMap<ServerId, Latest>> = Mutex::new(BTreeMap::new());
@@ -38,16 +43,25 @@ static LOADS: Mutex<BTreeMap<ServerId, Latest>> = Mutex::new(BTreeMap::new());
 #[derive(Default)]
 struct Latest {
     load: Weak<Load>,
-    /// Of the last load that has ended, with its table.
-    error: Option<(String, StepError)>,
+    /// Of the last load that has ended, with its table and time.
+    error: Option<(String, StepError, Instant)>,
 }
 
 impl Latest {
+    fn check(&self, now: Instant) -> Result<()> {
+        match &self.error {
+            Some((table, error, at)) if now < *at + FAILURE_TTL => {
+                Err(error.clone().context(format!("could not load table {table}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Loads are repeated automatically, so this includes why the previous one failed.
     fn describe(&self, task: &Task, activity: Option<String>) -> String {
         let activity = activity.unwrap_or_else(|| "taking a snapshot".to_owned());
         match &self.error {
-            Some((table, error)) if *table == task.table => {
+            Some((table, error, _)) if *table == task.table => {
                 format!("{activity}; the previous attempt failed: {}", error.message)
             }
             _ => activity,
@@ -66,7 +80,22 @@ struct Load {
     meter: Meter,
 }
 
+/// Turns a panic into an error.
+async fn caught<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        Err(StepError::new(Code::Internal, format!("it panicked: {}", text.unwrap_or("unknown reason"))))
+    })
+}
+
 impl Resync<'_> {
+    /// Fails if the node's last load has just failed.
+    pub(super) fn check_loads(&self) -> Result<()> {
+        let node = required(&self.params.node, "node")?;
+        let loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
+        loads.get(&node.id()).map_or(Ok(()), |latest| latest.check(Instant::now()))
+    }
+
     /// Starts to load the task's table, unless a load is in progress. Returns what is happening.
     pub(super) fn load(&self, task: &Task) -> Result<String> {
         let node = required(&self.params.node, "node")?;
@@ -94,12 +123,8 @@ impl Resync<'_> {
         });
         latest.load = Arc::downgrade(&load);
         tokio::spawn(async move {
-            let error = Box::pin(load.run()).await.err();
-            if let Some(error) = &error {
-                let event = format!("could not load table {}: {}", load.task.table, error.message);
-                pgleap_host::state::events::record(&load.state_dir, &load.operation, event);
-            }
-            let error = error.map(|error| (load.task.table.clone(), error));
+            let error = caught(Box::pin(load.run())).await.err();
+            let error = error.map(|error| (load.task.table.clone(), error, Instant::now()));
             let mut loads = LOADS.lock().unwrap_or_else(PoisonError::into_inner);
             loads.entry(load.node.id()).or_default().error = error;
         });
@@ -124,7 +149,7 @@ impl Load {
         let outcome = async {
             let source = Source::connect(&self.publisher, &self.task.database, &self.tls).await?;
             let loaded = tokio::select! {
-                loaded = self.copy(&source, &begun) => loaded,
+                loaded = caught(Box::pin(self.copy(&source, &begun))) => loaded,
                 Err(error) = self.until_obsolete(&control) => Err(error),
                 Err(error) = self.meter.run(&self.state_dir, &self.operation, &self.node.name, drop) => Err(error),
             };
@@ -208,5 +233,21 @@ impl Transaction for Checked {
 
     fn after(&self, _: Piece, _: u64) -> String {
         String::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_system::error::retry::ATTENTION_DELAY;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_of_a_load_fails_the_next_rounds() {
+        let (error, now) = (caught::<()>(async { panic!("no rows") }).await.unwrap_err(), Instant::now());
+        let latest = Latest { error: Some(("public.t".into(), error, now)), ..Latest::default() };
+        let error = latest.check(now).unwrap_err();
+        assert!(error.message.contains("public.t") && error.message.contains("no rows"), "{error}");
+        assert!(latest.check(now + ATTENTION_DELAY).is_ok(), "one failure needs no attention");
     }
 }

@@ -8,6 +8,7 @@ pub mod manual;
 pub mod publisher;
 mod release;
 mod tasks;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -106,13 +107,14 @@ impl Resync<'_> {
         self.copy(&self.connect().await?, |_| true).await.map(drop)
     }
 
-    /// Makes the calls that are due, and starts the next load. Fails if the publisher has refused a call.
+    /// Makes the calls that are due, and starts the next load. Fails if the publisher has refused a call, or a
+    /// load has just failed.
     pub async fn advance(&self) -> Result<()> {
         let mut result = Ok(());
         for tasks in self.connect().await? {
             result = result.and(self.round(&tasks).await?.1);
         }
-        result
+        result.and(self.check_loads())
     }
 
     fn record(&self, database: &str, event: &str) {
@@ -121,6 +123,13 @@ impl Resync<'_> {
             self.compare.operation,
             format!("database \"{database}\": {event}"),
         );
+    }
+
+    async fn record_events(&self, tasks: &Tasks, completed: Option<&Task>) -> Result<()> {
+        for event in tasks.take_events(completed).await? {
+            self.record(&tasks.database, &event);
+        }
+        Ok(())
     }
 
     /// Compares the tables that have been copied or rewritten.
@@ -172,6 +181,7 @@ impl Resync<'_> {
         let mut called = Ok(());
         self.release(tasks, None).await?;
         let mut due = tasks.due().await?;
+        self.record_events(tasks, None).await?;
         for task in &mut due {
             let call = match &task.action {
                 Action::DropSlot(slot) => Call::DropSlot(slot.clone()),
@@ -184,11 +194,7 @@ impl Resync<'_> {
             };
             let is_slot = matches!(call, Call::DropSlot(_));
             match self.call(tasks, call).await? {
-                Ok(_) if is_slot => tasks.done(task, false).await?,
-                Ok(_) => {
-                    self.record(&task.database, &format!("began to resynchronize table {}", task.table));
-                    tasks.done(task, false).await?;
-                }
+                Ok(_) => tasks.done(task, false).await?,
                 Err(refusal) => {
                     task.action = Action::Wait(refusal.to_string());
                     called = Err(refusal);
@@ -246,10 +252,13 @@ impl Resync<'_> {
                 tasks.due().await?.into_iter().map(|task| (task.token, task.table)).collect();
             for task in due.iter().filter(|task| names.get(&task.token) == Some(&task.table)) {
                 let mut differing = output.differing.iter();
-                tasks
-                    .done(task, differing.any(|one| one.database == task.database && one.table == task.table))
-                    .await?;
+                let differs = differing.any(|one| one.database == task.database && one.table == task.table);
+                if !differs {
+                    self.record_events(tasks, Some(task)).await?;
+                }
+                tasks.done(task, differs).await?;
             }
+            self.record_events(tasks, None).await?;
         }
         Ok(output)
     }

@@ -7,6 +7,26 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 
+/// Notes in each task which outcome has become an event, so that only one caller reports it. `$1` is the token of a
+/// completed task. A recreated table gets a second task, which is no new start. Partitions stand for their parent.
+const TAKE_EVENTS: &str = "
+    WITH changed AS (
+      SELECT id, state, facts ? 'reported' OR facts ->> 'step' = 'stale' AS is_start,
+        (SELECT relkind FROM pg_class WHERE oid = (facts ->> 'relation')::oid) AS kind
+      FROM {schema}.ddl d, concat(CASE facts ->> 'token' WHEN $1::text THEN 'done' ELSE outcome END) AS state
+      WHERE outcome <> 'done' AND tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying', 'comparing')
+        AND concat(facts ->> 'reported') <> state
+        AND (concat(facts ->> 'reported'), state, facts ->> 'step') <> ('done', 'pending', 'comparing')
+      FOR UPDATE OF d SKIP LOCKED)
+    UPDATE {schema}.ddl d SET facts = facts || jsonb_build_object('reported', state)
+    FROM changed WHERE d.id = changed.id
+    RETURNING CASE
+      WHEN state = 'done' THEN format('resynchronized table %s', settings ->> 'table')
+      WHEN state <> 'pending'
+        THEN format('could not resynchronize table %s: %s', settings ->> 'table', substr(state, length('failed: ') + 1))
+      WHEN is_start AND kind = 'r' THEN format('began to resynchronize table %s', settings ->> 'table')
+    END";
+
 /// What the agent has to do for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
@@ -102,6 +122,12 @@ impl Tasks {
     pub async fn done(&self, task: &Task, differs: bool) -> Result<()> {
         let sql = format!("SELECT {}.task_done($1, $2)", self.schema);
         self.session.execute(&sql, &[&task.token, &differs]).await.map(drop).with_context(|| self.context())
+    }
+
+    /// The starts and outcomes of resynchronizations that no caller has reported yet.
+    pub async fn take_events(&self, completed: Option<&Task>) -> Result<Vec<String>> {
+        let rows = self.query(TAKE_EVENTS, &[&completed.map(|task| &task.token)]).await?;
+        Ok(rows.iter().filter_map(|row| row.get(0)).collect())
     }
 
     pub async fn any(&self) -> Result<bool> {

@@ -32,9 +32,9 @@ const NUDGE_INTERVAL: Duration = Duration::from_secs(2);
 /// A slot that does not advance for this long, and is inactive at some point, counts as stalled. An
 /// apply worker that fails on a row restarts every 5 seconds, so its slot is seen both with and without a
 /// reader. While something always reads the slot, a large transaction may take any time.
-const STALL_INTERVAL: Duration = Duration::from_secs(60);
-/// The wait ends with an error after this many stalls in a row. One lost connection during a large
-/// transaction is not a failure.
+const STALL_INTERVAL: Duration = Duration::from_secs(20);
+/// The wait ends with an error after this many stalls without progress, even if they are not consecutive: a worker may
+/// run for long before each failure. One lost connection during a large transaction is not a failure.
 const MAX_STALLS: u32 = 3;
 
 /// Waits by the publisher's slots.
@@ -85,7 +85,7 @@ impl Applied for SlotWait {
             if stall_timer.again().await {
                 continue;
             }
-            stalls = if was_inactive { stalls + 1 } else { 0 };
+            stalls += u32::from(was_inactive);
             stall_timer.restart();
             was_inactive = false;
             if stalls == MAX_STALLS {
@@ -98,8 +98,8 @@ impl Applied for SlotWait {
                         self.publisher.node.name
                     ),
                 )
-                .with_detail("The slot was seen inactive.")
-                .with_hint("Fix the apply worker's error in the subscriber's server log, and retry."));
+                .with_detail("Its apply worker keeps failing, or it is disabled.")
+                .with_hint("Fix the replication problem that \"pgleap status\" shows, and retry."));
             }
         }
         Ok(())
