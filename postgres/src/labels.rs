@@ -5,6 +5,7 @@ use pgleap_system::error::{Result, WithContext};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::catalog_writes;
 use super::sql::Session;
 
 /// The record with this key.
@@ -26,10 +27,7 @@ pub async fn put(session: &Session, key: &str, value: &impl Serialize) -> Result
     };
     let json: String =
         serde_json::to_string(value).with_context(context)?.encode_utf16().map(escape).collect();
-    let sql = "WITH changed AS (UPDATE pg_shseclabel SET label = $2 \
-          WHERE classoid = 0 AND provider = 'pgleap ' || $1 RETURNING 1) \
-        INSERT INTO pg_shseclabel SELECT 0, 0, 'pgleap ' || $1, $2 WHERE NOT EXISTS (TABLE changed)";
-    session.fetch(sql, &[&key, &json]).await.map(drop).with_context(context)
+    session.fetch(catalog_writes::PUT_LABEL, &[&key, &json]).await.map(drop).with_context(context)
 }
 
 /// The keys of the records that name the node from which large objects or unlogged tables were last copied. Without a
@@ -39,12 +37,18 @@ pub const SOURCE: &str = "source of";
 /// Makes these records match no node, because even the same one may have been rewound meanwhile.
 pub async fn distrust_sources(session: &Session) -> Result<()> {
     put(session, SOURCE, &"").await?;
-    let sql = "UPDATE pg_shseclabel SET label = '\"\"' WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
-    session.fetch(sql, &[&SOURCE]).await.map(drop).with_context(|| "could not record the failover")
+    session
+        .fetch(catalog_writes::CLEAR_LABELS, &[&SOURCE])
+        .await
+        .map(drop)
+        .with_context(|| "could not record the failover")
 }
 
 /// Removes the records whose keys start with this.
 pub async fn remove(session: &Session, prefix: &str) -> Result<()> {
-    let sql = "DELETE FROM pg_shseclabel WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
-    session.fetch(sql, &[&prefix]).await.map(drop).with_context(|| "could not remove pgleap's records")
+    session
+        .fetch(catalog_writes::REMOVE_LABELS, &[&prefix])
+        .await
+        .map(drop)
+        .with_context(|| "could not remove pgleap's records")
 }

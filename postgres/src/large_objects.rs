@@ -9,6 +9,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::Deserialize;
 use tokio_postgres::Row;
 
+use super::catalog_writes;
 use super::sql::{Session, ident, literal};
 
 /// The object `m` and its comment `d`.
@@ -136,7 +137,7 @@ pub async fn replace(session: &Session, object: &LargeObject, evidence: Evidence
 
 /// Adds pages to an object. Unlike `lo_put`, this keeps holes and an empty last page.
 pub async fn append(session: &Session, oid: u32, part: &LargeObjectPart) -> Result<()> {
-    let sql = "INSERT INTO pg_largeobject SELECT $1::oid, * FROM unnest($2::int[], $3::bytea[])";
-    let appended = session.fetch(sql, &[&oid, &part.page_numbers, &part.pages]).await;
+    let appended =
+        session.fetch(catalog_writes::APPEND_PAGES, &[&oid, &part.page_numbers, &part.pages]).await;
     appended.map(drop).with_context(|| format!("could not write large object {oid}"))
 }

@@ -1,7 +1,8 @@
 //! A PostgreSQL [`Server`], and what pgleap does with it by SQL.
 
-pub mod as_owner;
+pub mod catalog_writes;
 pub mod collations;
+mod connector;
 pub mod counters;
 pub mod ddl;
 pub mod extensions;
@@ -14,6 +15,7 @@ pub mod lease;
 pub mod neighbors;
 pub mod pgoutput;
 pub mod relations;
+pub mod run_as;
 mod server;
 pub mod setting_syntax;
 pub mod shared;

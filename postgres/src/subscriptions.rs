@@ -10,6 +10,7 @@ use pgleap_system::error::{Result, WithContext};
 use pgleap_system::wait::Wait;
 use tokio_postgres::error::SqlState;
 
+use super::catalog_writes;
 use super::sql::{self, Session, ident};
 
 const LOAD_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -194,12 +195,7 @@ pub async fn fold(session: &Session, name: &str) -> Result<()> {
 /// Adds all tables to a disabled subscription that will start after a switchover. The positions of a fold are void then.
 pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
     fold(session, name).await?;
-    let sql = format!(
-        "{}; UPDATE pg_subscription_rel SET srsubstate = 'r' FROM pg_subscription s \
-         WHERE s.oid = srsubid AND subname = {} AND srsubstate = 's'",
-        pgleap_common::statements::follow_tables(name),
-        sql::literal(name)
-    );
+    let sql = catalog_writes::follow_all_tables(name);
     session
         .batch_execute(&sql)
         .await

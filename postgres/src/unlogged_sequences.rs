@@ -8,21 +8,11 @@
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::error::SqlState;
 
+use super::catalog_writes;
 use super::sql::Session;
 
 const SEQUENCES: &str = "SELECT seqrelid, seqrelid::regclass::text FROM pg_sequence \
     JOIN pg_class c ON c.oid = seqrelid WHERE relpersistence = 'u'";
-
-/// Builds the statements that repair sequence `$1`. `OWNER TO` changes nothing, but `LOCK` rejects sequences.
-const REPAIR: &str = "SELECT format('SET LOCAL session_replication_role = replica; SET LOCAL pgleap.local = internal; \
-      SET LOCAL lock_timeout = 10000; ALTER SEQUENCE %1$s OWNER TO %2$s; \
-      CREATE UNLOGGED SEQUENCE %3$s MINVALUE %4$s MAXVALUE %5$s START %6$s; \
-      UPDATE pg_class c SET relfilenode = o.relfilenode, reltablespace = o.reltablespace FROM pg_class o \
-      WHERE c.oid IN (%7$L, %3$L::regclass) AND o.oid IN (%7$L, %3$L::regclass) AND c.oid <> o.oid; \
-      DROP SEQUENCE %3$s', \
-      oid::regclass, relowner::regrole, format('%s.%I', relnamespace::regnamespace, 'pgleap_' || gen_random_uuid()), \
-      seqmin, seqmax, seqstart, oid) \
-    FROM pg_sequence JOIN pg_class ON oid = seqrelid WHERE oid = $1";
 
 /// Restarts the corrupted sequences of the session's database, and returns a line for the log about each.
 pub async fn repair(session: &Session, database: &str) -> Result<Vec<String>> {
@@ -33,7 +23,8 @@ pub async fn repair(session: &Session, database: &str) -> Result<Vec<String>> {
         let sequence = format!("unlogged sequence {name} in database \"{database}\"");
         let context = || format!("could not repair {sequence}");
         if is_corrupted(session, oid).await.with_context(|| format!("could not read {sequence}"))?
-            && let Some(statements) = session.query_opt(REPAIR, &[&oid]).await.with_context(context)?
+            && let Some(statements) =
+                session.query_opt(catalog_writes::REPAIR_SEQUENCE, &[&oid]).await.with_context(context)?
         {
             session.batch_execute(statements.get(0)).await.with_context(context)?;
             repaired.push(format!("repaired {sequence}, which the promotion had corrupted"));

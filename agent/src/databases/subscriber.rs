@@ -5,7 +5,7 @@ use pgleap_common::statements;
 use pgleap_common::unsplit;
 use pgleap_host::fence;
 use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::{ddl, labels, slots, subscriptions};
+use pgleap_postgres::{catalog_writes, ddl, labels, slots, subscriptions};
 use pgleap_proto::step::Validate;
 use pgleap_proto::traffic::SchemaRequest;
 use pgleap_system::deletions::{Evidence, Statement};
@@ -167,11 +167,12 @@ pub(super) async fn suspend(database: &Database<'_>, server: &Session) -> Result
 /// Stops the subscription, and ends the sessions of the copy. Returns its name.
 async fn disable(database: &Database<'_>, server: &Session) -> Result<Option<String>> {
     let Some(name) = find(database, server).await? else { return Ok(None) };
-    let sql = "UPDATE pg_subscription SET subenabled = false FROM pg_database d \
-               WHERE d.oid = subdbid AND datname::text = $1 AND subname::text = $2 AND subenabled";
     // The monitor wakes the launcher by enabling a subscription, under this lock.
     let held = fence::hold(database.node()).await;
-    server.execute(sql, &[&name, &database.view.subscription()]).await.with_context(|| database.context())?;
+    server
+        .execute(catalog_writes::DISABLE_SUBSCRIPTION, &[&name, &database.view.subscription()])
+        .await
+        .with_context(|| database.context())?;
     drop(held);
     subscriptions::fold(&sql::connect(database.node(), &name).await?, database.view.subscription()).await?;
     database.disconnect(server, &name, &["%"]).await.map(|()| Some(name))

@@ -2,11 +2,12 @@
 //! not run.
 //!
 //! Planning calls functions of users. So it happens as the role that ran the statement, in a function from which
-//! superuser privileges cannot be regained, and in a transaction that is rolled back.
+//! superuser privileges cannot be regained, and in a read-only transaction that is rolled back.
 
 use std::collections::HashMap;
 use std::time::Instant;
 
+use pgleap_postgres::run_as::read;
 use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_proto::agent::{PlannedStatement, Statement, StatementsReply, StatementsRequest};
 use pgleap_proto::node::Node;
@@ -23,12 +24,13 @@ struct Statistics {
 const PLANNED: &str = r"^\s*(select|insert|update|delete|merge|with|values|table)\M";
 
 /// Plans a statement for any parameters, and returns the plan as JSON. `pg_stat_statements` has `date $1` where the
-/// statement had a constant: no grammar reads that.
+/// statement had a constant: no grammar reads that. `given` has a name for the statement, and its arguments.
 const PLAN: &str = r"DECLARE plan json; BEGIN
-    EXECUTE 'PREPARE ' || name || ' AS ' || regexp_replace(statement,
-        '\m(timestamp with(?:out)? time zone|date|interval|timestamptz|timestamp|timetz|time)\s+(\$\d+)', 'CAST(\2 AS \1)', 'gi');
-    EXECUTE 'EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE ' || name || given INTO plan;
-    RETURN plan::text; END";
+    EXECUTE 'PREPARE ' || given[1] || ' AS ' || regexp_replace(query,
+        '\m(timestamp with(?:out)? time zone|date|interval|timestamptz|timestamp|timetz|time)\s+(\$\d+)',
+        'CAST(\2 AS \1)', 'gi');
+    EXECUTE 'EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE ' || given[1] || given[2] INTO plan;
+    RETURN QUERY SELECT plan::pg_catalog.text; END";
 
 /// The `search_path` with which a role works in this database: its own one there, its own one, the database's, the
 /// server's.
@@ -183,22 +185,18 @@ async fn plan(
     number: usize,
 ) -> std::result::Result<String, tokio_postgres::Error> {
     let create = format!(
-        "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; {}; \
-         CREATE FUNCTION pg_temp.pgleap_plan(name text, statement text, \
-           given text) RETURNS text LANGUAGE plpgsql SECURITY DEFINER \
-         AS {}; ALTER FUNCTION pg_temp.pgleap_plan(text, text, text) OWNER TO {}",
+        "BEGIN; SET LOCAL lock_timeout = '1s'; SET LOCAL statement_timeout = '10s'; {}; {}",
         session.expand("@generic_plans(SET LOCAL)"),
-        literal(PLAN),
-        ident(&statement.role)
+        read::for_transaction("pgleap_plan", &statement.role, PLAN)
     );
     // A prepared statement outlives its transaction.
     let name = format!("pgleap_statement_{number}");
     let planned = async {
         session.batch_execute(&create).await?;
         work_as(session, &statement.role).await?;
-        let call =
-            "SELECT pg_temp.pgleap_plan($1::pg_catalog.text, $2::pg_catalog.text, $3::pg_catalog.text)";
-        session.query_one(call, &[&name, &statement.text, &nulls(parameters(&statement.text))]).await
+        let call = "SELECT * FROM pg_temp.pgleap_plan($1, $2) AS r(plan pg_catalog.text)";
+        let given = vec![name, nulls(parameters(&statement.text))];
+        session.query_one(call, &[&statement.text, &given]).await
     };
     let planned = planned.await.map(|row| row.get(0));
     session.batch_execute("ROLLBACK").await?;

@@ -8,7 +8,7 @@ use pgleap_postgres::{ddl, sql};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
 
-use crate::replication::copy::target::{self, Target};
+use crate::replication::copy::target::Target;
 
 /// A switchover that starts meanwhile waits for the migration of one database.
 const TIMEOUTS: &str = "SET lock_timeout = '200ms'; SET statement_timeout = '30s'";
@@ -34,7 +34,7 @@ pub async fn run(node: &Node, database: &str, schema: &str, old_major: u32) -> R
     let mut others: String =
         published.flat_map(identity::functions).map(|function| function + ";\n").collect();
     if schemas.contains(&statements::copy_schema(schema)) {
-        others += &Target::new(node, database, schema).fill(target::FUNCTIONS);
+        others += &Target::new(node, database, schema).functions();
     }
     let script = statements::update(PgVersion(old_major), schema, publications, &others);
     session.batch_execute(TIMEOUTS).await.with_context(context)?;
@@ -47,13 +47,14 @@ pub async fn run(node: &Node, database: &str, schema: &str, old_major: u32) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replication::copy::target;
 
     /// The digest of each version from 3 on. Only append to this list.
     const DIGESTS: &str = include_str!("migration_digests.txt");
 
     #[test]
     fn changed_sql_has_a_new_version() {
-        let mut sql = [target::TABLES, target::FUNCTIONS].concat();
+        let mut sql = [target::TABLES, &target::FUNCTIONS.concat()].concat();
         for version in [PgVersion(11), PgVersion(18)] {
             sql +=
                 &statements::create(version, "s", ["s", "s_r"], &["login"], statements::Policy::Carry, true);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_common::unsplit;
+use pgleap_postgres::catalog_writes;
 use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
@@ -59,15 +59,6 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
     try_join_all(sessions.0.iter().map(|database| find(view, database))).await
 }
 
-/// `ALTER SUBSCRIPTION` reaches only its own database, and from PostgreSQL 16 on wakes the worker. It sets
-/// these columns of the shared catalog.
-const DISABLE: &str = concat!(
-    "UPDATE pg_subscription SET subenabled = false, subslotname = NULL \
-    WHERE ",
-    unsplit!("subname"),
-    " = $1 AND (subenabled OR subslotname IS NOT NULL)"
-);
-
 /// Disables the subscriptions of all databases durably (from PostgreSQL 13 on, in one transaction), and removes the names of their
 /// slots. Does nothing if they are stopped already. Their [workers](super::workers) stay until something
 /// wakes them.
@@ -80,7 +71,7 @@ pub(super) async fn disable(view: &View, sessions: &Sessions) -> Result<()> {
         .await
         .map(drop);
     }
-    let disabled = session.fetch(DISABLE, &[&name]).await;
+    let disabled = session.fetch(catalog_writes::DETACH_SUBSCRIPTIONS, &[&name]).await;
     disabled
         .map(drop)
         .with_context(|| format!("could not disable subscription \"{name}\" on node {}", view.node().name))
@@ -103,7 +94,11 @@ pub(super) async fn mute_triggers(view: &View, databases: &[&Database], is_muted
 
 /// Runs the statement of [`disable`] for no subscription.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
-    session.fetch(DISABLE, &[&""]).await.map(drop).with_context(|| "could not prepare statements")
+    session
+        .fetch(catalog_writes::DETACH_SUBSCRIPTIONS, &[&""])
+        .await
+        .map(drop)
+        .with_context(|| "could not prepare statements")
 }
 
 /// Resumes the stopped subscriptions exactly where they stopped, without changing their origins. Returns
@@ -213,16 +208,9 @@ async fn name_slot(view: &View, database: &Database) -> Result<()> {
 async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Result<()> {
     let Some(first) = databases.first() else { return Ok(()) };
     let name = view.subscription();
-    let names: Vec<String> = databases.iter().map(|database| literal(&database.facts.database)).collect();
+    let names: Vec<&str> = databases.iter().map(|database| database.facts.database.as_str()).collect();
     // One message is one transaction.
-    let statements = format!(
-        "ALTER SUBSCRIPTION {} ENABLE; UPDATE pg_subscription s SET subenabled = true FROM pg_database d \
-         WHERE d.oid = s.subdbid AND d.datname IN ({}) AND s.subname = {} AND s.subslotname IS NOT NULL \
-           AND NOT s.subenabled",
-        ident(name),
-        names.join(", "),
-        literal(name)
-    );
+    let statements = catalog_writes::enable_subscriptions(name, &names);
     let enabled = first.session.batch_execute(&statements).await;
     enabled.with_context(|| format!("could not enable subscription \"{name}\" on node {}", view.node().name))
 }

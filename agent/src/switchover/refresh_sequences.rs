@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_postgres::sql::{ident, literal};
+use pgleap_postgres::catalog_writes;
+use pgleap_postgres::sql::ident;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 
@@ -38,21 +39,13 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
             view.node().name
         )
     };
-    let own = format!(
-        "(SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-           WHERE s.subname = {} AND d.datname = current_database())",
-        literal(name)
-    );
-    let rows = format!(
-        "pg_subscription_rel WHERE srsubid = {own} AND srrelid IN (SELECT seqrelid FROM pg_sequence)"
-    );
+    let sequences = catalog_writes::SubscribedSequences::of(name);
+    let own = &sequences.subscription;
+    let rows = sequences.rows();
     let copy = async {
         let refresh = format!(
-            "SET LOCAL lock_timeout = '1s'; DELETE FROM {rows}; \
-             INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate) \
-             SELECT {own}, oid, 'r' FROM pg_class WHERE relkind = 'S' AND relpersistence = 'p' \
-             AND relnamespace IS DISTINCT FROM to_regnamespace({}); ALTER SUBSCRIPTION {} REFRESH SEQUENCES",
-            literal(&ident(&view.cluster.tag)),
+            "SET LOCAL lock_timeout = '1s'; {}; ALTER SUBSCRIPTION {} REFRESH SEQUENCES",
+            sequences.replace(&view.cluster.tag),
             ident(name)
         );
         session.batch_execute(&refresh).await?;
@@ -70,7 +63,8 @@ pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
     );
     // A worker locks the rows that it started with. One that starts after their removal finds nothing to
     // copy.
-    let forget = format!("SET LOCAL lock_timeout = '{}s'; {end}; DELETE FROM {rows}", EXIT_TIMEOUT.as_secs());
+    let forget =
+        format!("SET LOCAL lock_timeout = '{}s'; {end}; {}", EXIT_TIMEOUT.as_secs(), sequences.remove());
     session.batch_execute(&forget).await.with_context(context)?;
     let wait = Wait::of(EXIT_TIMEOUT);
     while session.execute(&end, &[]).await.with_context(context)? > 0 {

@@ -1,6 +1,6 @@
 //! Rows that were inserted on the subscriber are copied to the publisher.
 
-use pgleap_postgres::{as_owner, sql};
+use pgleap_postgres::{run_as, sql};
 use pgleap_proto::traffic::{CarryPart, CarryReply, CarryRequest, Side, SlotAt};
 use pgleap_system::error::{Code, Result};
 
@@ -274,7 +274,7 @@ fn code_of_the_table_owner_leaves_nothing_for_the_superuser_to_run() {
                 session.batch_execute("BEGIN").await.unwrap();
                 let insert = "INSERT INTO public.script VALUES ($1[1], 'SELECT') RETURNING ''::text";
                 let ran =
-                    as_owner::run(&session, ("client", "f"), insert, [vec![Some(script)]].into_iter()).await;
+                    run_as::write::run(&session, "client", insert, [vec![Some(script)]].into_iter()).await;
                 let ended = session.batch_execute(&format!("{afterwards}; COMMIT")).await;
                 let others = server.sql("app", "SELECT count(*) FROM acted WHERE who <> 'client'");
                 assert_eq!(others.trim(), "0", "{major}: {script}");

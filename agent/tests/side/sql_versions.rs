@@ -57,6 +57,7 @@ fn migration_gives_what_a_new_operation_installs() {
         let sql = |statements: &str| sql(&pair, Side::Old, statements);
         sql(concat!(
             include_str!("../../src/replication/copy/target_tables.sql"),
+            include_str!("../../../postgres/src/run_as/domain_checks.sql"),
             include_str!("../../src/replication/copy/target.sql")
         ));
         sql("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO client; \

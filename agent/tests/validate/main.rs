@@ -17,7 +17,6 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use pgleap_agent::replication::validate::applied::{Applied, NoWait, SlotWait};
 use pgleap_agent::replication::validate::indexes;
-use pgleap_agent::replication::validate::reader::Reader;
 use pgleap_agent::replication::validate::record::Progress;
 use pgleap_agent::replication::validate::run::Comparison;
 use pgleap_agent::replication::validate::scope::Scope;
@@ -29,6 +28,7 @@ use pgleap_common::tls::Role;
 use pgleap_host::state::evidence;
 use pgleap_host::state::readers;
 use pgleap_postgres::lease;
+use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql;
 use pgleap_proto::agent::{
     EvidenceRequest, FencingToken, HashRowsReply, HashRowsRequest, NodeOffer, SlotPositionsReply,
@@ -491,6 +491,12 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     replication.new.sql("app", "ALTER SUBSCRIPTION fwd DISABLE");
     let error = validate().act(&context).await.unwrap_err();
     assert!(error.is(Code::ValidationStalled) && error.message.contains("subscription \"fwd\""), "{error}");
+    // The same if replication stops during a comparison.
+    let publisher = Arc::new(Side::new(replication.old.node.clone(), Box::new(Local), 0));
+    let slots = SlotWait::new(publisher, [("app".to_owned(), "fwd".to_owned())]);
+    let reached = slots.reached("app", pgleap_proto::Lsn(u64::MAX));
+    let error = tokio::time::timeout(std::time::Duration::from_secs(80), reached).await.unwrap().unwrap_err();
+    assert!(error.is(Code::ValidationStalled), "{error}");
     served.abort();
 }
 

@@ -90,8 +90,13 @@ async fn table_owner_cannot_misuse_the_function_that_reads_its_table() {
 #[test]
 fn reader_of_a_copy_serves_only_superusers_and_only_as_the_owner() {
     let server = crate::postgres::Cluster::start("old", 15, &crate::postgres::binaries(15), "");
-    server.sql("postgres", concat!("CREATE ROLE app; CREATE ROLE other; CREATE SCHEMA tag; GRANT USAGE ON SCHEMA tag TO PUBLIC; \
-             CREATE TABLE t (); ALTER TABLE t OWNER TO app; SET pgleap.schema = tag; SET pgleap.wanted = on;\n", include_str!("../../src/replication/copy/read_as.sql")));
+    server.sql(
+        "postgres",
+        "CREATE ROLE app; CREATE ROLE other; CREATE SCHEMA tag; GRANT USAGE ON SCHEMA tag TO PUBLIC; \
+         CREATE TABLE t (); ALTER TABLE t OWNER TO app",
+    );
+    let create = pgleap_postgres::run_as::read::set_permanent_functions("tag", true);
+    server.sql("postgres", &format!("BEGIN; {create}; COMMIT"));
     let function = server.sql("postgres", "SELECT 'tag.read_as_' || 'app'::regrole::oid");
     for (before, expected) in [
         (String::new(), "runs as tag_read_"),

@@ -5,7 +5,7 @@
 //! The rows are written as the table's owner, in a transaction that is rolled back.
 
 use pgleap_postgres::sql::{self, Session, ident};
-use pgleap_postgres::{as_owner, upstream};
+use pgleap_postgres::{run_as, upstream};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Result, WithContext};
@@ -108,7 +108,7 @@ async fn write(
     // Foreign keys and triggers see the other tables, which are empty here.
     session.batch_execute("BEGIN; SET LOCAL session_replication_role = replica").await?;
     let rows = rows.iter().take(MAX_ROWS).map(|row| row.iter().map(Option::as_deref).collect());
-    let written = as_owner::try_run(session, (&table.owner, "pgleap_sample"), &insert, rows).await;
+    let written = run_as::write::try_run(session, &table.owner, &insert, rows).await;
     session.batch_execute("ROLLBACK").await?;
     let Err(error) = written else { return Ok(None) };
     Ok(error.as_db_error().filter(|error| is_lookup(error.code().code())).map(|error| describe(table, error)))

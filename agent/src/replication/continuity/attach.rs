@@ -9,7 +9,7 @@ use pgleap_host::fence;
 use pgleap_host::state::records;
 use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_postgres::subscriptions::{self, Subscription};
-use pgleap_postgres::{ddl, labels, unlogged_sequences};
+use pgleap_postgres::{catalog_writes, ddl, labels, unlogged_sequences};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, Failover, Subscribe};
@@ -327,14 +327,12 @@ impl<'a> Database<'a> {
             self.publisher.drop_streams().await?;
             if let Some(fork) = fork {
                 // A stream may have been past the fork, although the slowest one was not.
-                let (name, schema, reason) =
-                    (literal(self.name), ident(schema_of(self.name)), literal(&Gap::Ahead.to_string()));
+                let rewind = catalog_writes::rewind_tables(self.name, fork);
+                let schema = ident(schema_of(self.name));
+                let reason = literal(&Gap::Ahead.to_string());
                 self.execute(&format!(
-                    "WITH ahead AS (UPDATE pg_subscription_rel SET srsublsn = '{fork}' FROM pg_subscription s \
-                       WHERE s.oid = srsubid AND subname = {name} \
-                     AND srsubstate = 's' AND srsublsn > '{fork}' RETURNING 1) SELECT {schema}.record_gap({reason}) \
-                     FROM ahead HAVING count(*) > 0"
-)).await?;
+                    "WITH ahead AS ({rewind}) SELECT {schema}.record_gap({reason}) FROM ahead HAVING count(*) > 0"
+                )).await?;
             }
         }
         if decision.origin != origin {

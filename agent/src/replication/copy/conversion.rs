@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pgleap_common::units::count;
+use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{self, Session, literal};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{CopyFacts, Locale};
@@ -10,8 +11,6 @@ use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row};
-
-use crate::replication::validate::reader::Reader;
 
 /// Each row is a kind, a description, and what the test of that kind needs.
 const CANDIDATES: &str = include_str!("conversion.sql");

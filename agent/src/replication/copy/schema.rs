@@ -6,12 +6,12 @@ use std::time::Duration;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
 use pgleap_postgres::Server;
+use pgleap_postgres::run_as::restore;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
-use tokio_postgres::error::SqlState;
 
 use super::publisher;
 use crate::replication::{definitions, globals};
@@ -237,23 +237,5 @@ fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
 pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()> {
     let session = globals::for_changes(sql::connect(node, database).await?).await?;
     let context = || format!("could not restore the schema on node {}", node.name);
-    match restore_without_code(&session, statements).await {
-        // A partition key may have become constant; see `disable_code.sql`.
-        Err(error) if error.code() == Some(&SqlState::INVALID_OBJECT_DEFINITION) => {
-            session.batch_execute("ROLLBACK; SET pgleap.opaque_stubs = on").await.with_context(context)?;
-            restore_without_code(&session, statements).await.with_context(context)
-        }
-        result => result.with_context(context),
-    }
-}
-
-async fn restore_without_code(
-    session: &Session,
-    statements: &str,
-) -> std::result::Result<(), tokio_postgres::Error> {
-    let end = "DROP EVENT TRIGGER pgleap_disable_code; CALL pg_temp.enable_code(); DISCARD TEMP; COMMIT";
-    for sql in [include_str!("disable_code.sql"), statements, end] {
-        session.batch_execute(sql).await?;
-    }
-    Ok(())
+    restore::schema(&session, statements).await.with_context(context)
 }

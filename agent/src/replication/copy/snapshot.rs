@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pgleap_common::pg_version::Feature;
 use pgleap_common::slot::SlotName;
-use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::run_as::read;
+use pgleap_postgres::sql::{self, Session, literal};
 use pgleap_postgres::wire::Wire;
 use pgleap_postgres::{Server, ServerId};
 use pgleap_proto::Lsn;
@@ -191,12 +192,7 @@ pub(super) async fn last_value(session: &Session, sql: &str) -> Result<String> {
 
 /// Creates or drops the functions by which readers run queries as the tables' owners.
 async fn set_functions(session: &Session, tag: &str, are_wanted: bool) -> Result<()> {
-    let settings = format!(
-        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {are_wanted}; \
-         SET LOCAL session_replication_role = replica",
-        literal(&ident(tag))
-    );
-    last_value(session, &format!("{settings};\n{}", include_str!("read_as.sql"))).await.map(drop)
+    last_value(session, &read::set_permanent_functions(tag, are_wanted)).await.map(drop)
 }
 
 /// Whether the database has a slot with this prefix, or needs none.

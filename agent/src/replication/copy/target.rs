@@ -4,6 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use pgleap_common::statements::{self, ddl};
+use pgleap_postgres::run_as::restore;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_postgres::subscriptions;
 use pgleap_proto::node::Node;
@@ -16,7 +17,7 @@ use tokio_postgres::types::{FromSqlOwned, ToSql};
 use super::meter::Amount;
 
 pub(crate) const TABLES: &str = include_str!("target_tables.sql");
-pub(crate) const FUNCTIONS: &str = include_str!("target.sql");
+pub(crate) const FUNCTIONS: [&str; 2] = [restore::DOMAIN_CHECKS, include_str!("target.sql")];
 
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -66,6 +67,11 @@ impl<'a> Target<'a> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(session);
     }
 
+    /// The script that creates the functions of the copy.
+    pub(crate) fn functions(&self) -> String {
+        FUNCTIONS.map(|script| self.fill(script)).concat()
+    }
+
     pub fn fill(&self, template: &'static str) -> String {
         template.replace("{copy}", &ident(&ddl::copy_schema(self.tag))).replace("{schema}", &ident(self.tag))
     }
@@ -93,7 +99,7 @@ impl<'a> Target<'a> {
 
     /// Marks the tables that have rows as waiting. `sizes` comes with the dump.
     pub async fn start(&self, sizes: &str) -> Result<()> {
-        self.execute(&(self.fill(TABLES) + &self.fill(FUNCTIONS))).await?;
+        self.execute(&(self.fill(TABLES) + &self.functions())).await?;
         self.query("SELECT {copy}.start($1::text::jsonb)", &[&sizes]).await.map(drop)
     }
 

@@ -68,19 +68,9 @@ END $$;
 -- COPY runs as superuser, so it must not reach any code of users. This function and the next one hide all of it.
 CREATE FUNCTION {copy}.set_domain_checks(are_enabled boolean) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  WITH saved AS (DELETE FROM {copy}.domain_checks RETURNING *)
-  UPDATE pg_constraint
-  SET conbin = expression
-  FROM saved WHERE oid = id;
-  WITH saved AS (
-    INSERT INTO {copy}.domain_checks
-    SELECT oid, conbin
-    FROM pg_constraint WHERE NOT are_enabled AND contypid >= 16384 AND contype = 'c'
-    RETURNING id
-  )
-  UPDATE pg_constraint
-  SET conbin = (SELECT conbin FROM pg_constraint WHERE contypid = '{copy}.unchecked'::regtype)
-  FROM saved WHERE oid = id;
+  PERFORM {copy}.restore_domain_checks();
+  IF are_enabled THEN RETURN; END IF;
+  PERFORM {copy}.hide_domain_checks(ARRAY(SELECT contypid FROM pg_constraint WHERE contypid >= 16384));
 END $$;
 
 -- Makes a relation a plain table without indexes, triggers, CHECK constraints, partition bounds and generated columns.

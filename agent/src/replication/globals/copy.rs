@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use pgleap_postgres::sql::{self, ident, literal};
+use pgleap_postgres::catalog_writes;
+use pgleap_postgres::sql::{self, ident};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 
@@ -19,13 +20,7 @@ pub async fn copy(link: &Link, node: &Node) -> Result<()> {
     for (role, oid) in publisher.state.roles().filter(|(role, _)| !own.has_role(role)) {
         let sql = match own.roles().find(|(former, own)| *own == oid && !publisher.state.has_role(former)) {
             Some((former, _)) => format!("ALTER ROLE {} RENAME TO {}", ident(former), ident(role)),
-            None => format!(
-                "CREATE ROLE {0}; UPDATE pg_authid SET oid = {2} \
-                 WHERE rolname = {1} AND {2} >= 16384 AND NOT EXISTS (SELECT FROM pg_authid WHERE oid = {2})",
-                ident(role),
-                literal(role),
-                oid.unwrap_or_default()
-            ),
+            None => catalog_writes::create_role(role, oid.unwrap_or_default()),
         };
         session.batch_execute(&sql).await.with_context(|| format!("could not create role \"{role}\""))?;
     }

@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use futures::TryStreamExt;
 use pgleap_postgres::Server;
+use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{PRINTED_ALIKE, Session, literal};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
@@ -14,7 +15,6 @@ use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio_util::io::ReaderStream;
 
 use super::{Data, Rows, refusal};
-use crate::replication::validate::reader::Reader;
 
 /// Limits the memory for wide rows.
 const BLOCKS_PER_QUERY: usize = 16;

@@ -3,6 +3,7 @@
 use std::future::Future;
 
 use pgleap_postgres::lease;
+use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{BucketHash, HashRowsReply, HashRowsRequest, RowHash};
@@ -12,7 +13,6 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
-use super::reader::Reader;
 use super::statement::{AS_UTF8, BINARY_FLOATS, Column, FLOATS, Range, Table};
 
 /// Maximum number of rows in one reply that lists rows. The caller continues after the last one.

@@ -27,7 +27,6 @@ pub mod keyless;
 pub mod limit;
 mod pairing;
 pub mod positions;
-pub mod reader;
 pub mod record;
 pub mod request;
 pub mod run;

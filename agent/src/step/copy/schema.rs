@@ -139,14 +139,13 @@ impl Request<'_> {
             sql::connect(self.node, if name == "postgres" { "template1" } else { "postgres" }).await?;
         let [new, former] = ["new", "former"].map(|suffix| ident(&format!("{}_{suffix}", self.cluster.tag)));
         let drop = async |database: &str| {
-            execute(
-                &server,
-                &format!(
-                    "UPDATE pg_database SET datistemplate = false WHERE starts_with(datname, {})",
-                    literal(&self.cluster.tag)
-                ),
-            )
-            .await?;
+            let block = format!(
+                "DECLARE name text; BEGIN \
+                 FOR name IN SELECT datname FROM pg_database WHERE datistemplate AND starts_with(datname, {}) \
+                 LOOP EXECUTE format('ALTER DATABASE %I IS_TEMPLATE false', name); END LOOP; END",
+                literal(&self.cluster.tag)
+            );
+            execute(&server, &format!("DO {}", literal(&block))).await?;
             execute(
                 &server,
                 &format!("{} {database} WITH (FORCE)", Statement::DropDatabase.sql(Evidence::Unused)),

@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use pgleap_common::pg_version::Feature;
 use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::{neighbors, subscriptions};
+use pgleap_postgres::{catalog_writes, named_subscription, neighbors, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::handover::SUBSCRIPTIONS;
 use pgleap_proto::node::Node;
@@ -16,13 +16,6 @@ use super::primary::Primary;
 use super::{Notes, Participant};
 use crate::replication::globals;
 use crate::replication::link::Link;
-
-/// The condition for the subscription `$2` of the database `$1`.
-macro_rules! named {
-    () => {
-        " WHERE subdbid = (SELECT oid FROM pg_database WHERE datname::text = $1) AND subname::text = $2"
-    };
-}
 
 pub(super) struct Subscriptions;
 
@@ -87,8 +80,7 @@ impl Participant for Subscriptions {
         let session = source.session()?;
         for one in &handover.subscriptions {
             if session.version().has(Feature::NullableSlotName) {
-                let sql =
-                    concat!("UPDATE pg_subscription SET subenabled = false, subslotname = NULL", named!());
+                let sql = catalog_writes::DETACH_SUBSCRIPTION;
                 let disabled = session.fetch(sql, &[&one.database, &one.name]).await;
                 disabled.with_context(|| format!("could not disable {}", describe(one)))?;
             } else {
@@ -108,7 +100,7 @@ impl Participant for Subscriptions {
             session.batch_execute("COMMIT").await.with_context(context)?;
             let sql = concat!(
                 "SELECT pg_replication_origin_advance('pg_' || oid, $3::text::pg_lsn) FROM pg_subscription",
-                named!()
+                named_subscription!()
             );
             let lsn = Lsn(definition.lsn).to_string();
             session.query_one(sql, &[&one.database, &one.name, &lsn]).await.with_context(context)?;
@@ -119,11 +111,7 @@ impl Participant for Subscriptions {
     async fn activate(&self, session: &Session, handover: &Handover) -> Result<()> {
         for one in &handover.subscriptions {
             let context = || format!("could not enable {}", describe(one));
-            let sql = concat!(
-                "UPDATE pg_subscription SET subslotname = $3::text::name, subenabled = $4",
-                named!(),
-                " AND subslotname IS NULL"
-            );
+            let sql = catalog_writes::ATTACH_SUBSCRIPTION;
             session
                 .fetch(sql, &[&one.database, &one.name, &one.slot, &one.enabled])
                 .await
@@ -178,11 +166,7 @@ async fn create(
     let session = globals::for_changes(sql::connect(node, &one.database).await?).await?;
     let sql = format!("BEGIN; {}", statements(definition, node.major, connect));
     session.batch_execute(&sql).await.with_context(context)?;
-    let tables = concat!(
-        "INSERT INTO pg_subscription_rel SELECT oid, name::regclass, 'r', '0/0' \
-         FROM pg_subscription, unnest($3::text[]) AS name",
-        named!()
-    );
+    let tables = catalog_writes::ADD_READY_TABLES;
     session.execute(tables, &[&one.database, &one.name, &definition.tables]).await.with_context(context)?;
     Ok(session)
 }

@@ -3,7 +3,7 @@
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_common::units::count;
-use pgleap_postgres::as_owner;
+use pgleap_postgres::run_as;
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable};
 use pgleap_proto::traffic::{CarryReply, SlotAt};
@@ -101,7 +101,7 @@ async fn insert(session: &Session, table: &OfferedTable, local: &LocalTable) -> 
         values.join(", ")
     );
     let rows = table.rows.iter().map(|row| texts(row.values.iter())).collect::<Result<Vec<_>>>()?;
-    as_owner::run(session, (&local.owner, &format!("add_{}", local.oid)), &sql, rows.into_iter()).await
+    run_as::write::run(session, &local.owner, &sql, rows.into_iter()).await
 }
 
 /// Foreign keys of a table: name, the other table, its owner, the key's columns in this table, and the
@@ -143,12 +143,12 @@ async fn refuse_dangling(
             columns.join(", ")
         );
         let ctids = ctids.iter().map(|place| vec![Some(place.as_str())]);
-        let values = as_owner::run(session, (&local.owner, "keys"), &sql, ctids).await?;
+        let values = run_as::write::run(session, &local.owner, &sql, ctids).await?;
         let keys =
             values.chunks(columns.len()).map(|key| key.iter().map(|value| Some(value.as_str())).collect());
         let sql =
             format!("SELECT ''::text WHERE NOT EXISTS (SELECT FROM {other} p WHERE {same} FOR KEY SHARE)");
-        let dangling = as_owner::run(session, (other_owner, "dangling"), &sql, keys).await?.len();
+        let dangling = run_as::write::run(session, other_owner, &sql, keys).await?.len();
         if dangling > 0 {
             return Err(StepError::new(
                 Code::RowsNotCopied,

@@ -1,7 +1,7 @@
 //! Clear: deletes the offered rows on the subscriber, without this deletion being replicated. Replication
 //! then delivers the same rows from the publisher.
 
-use pgleap_postgres::as_owner;
+use pgleap_postgres::run_as;
 use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_proto::agent::{OfferedRow, OfferedRowsReply, OfferedTable};
 use pgleap_proto::traffic::CarryReply;
@@ -50,8 +50,7 @@ async fn clear(view: &View, database: &Database, rows: &OfferedRowsReply) -> Res
             let sql = delete(table, &local);
             let rows =
                 table.rows.iter().map(|row| identifying_values(table, row)).collect::<Result<Vec<_>>>()?;
-            let name = format!("clear_{}", local.oid);
-            as_owner::run(session, (&local.owner, &name), &sql, rows.into_iter()).await?;
+            run_as::write::run(session, &local.owner, &sql, rows.into_iter()).await?;
         }
     }
     let end = "COMMIT; SELECT pg_replication_origin_session_reset()";

@@ -136,13 +136,13 @@ impl LocalTable {
         }
     }
 
-    /// The SQL expression for a column's value at this place among the values given to [`as_owner::run`].
+    /// The SQL expression for a column's value at this place among the values given to `run_as::write::run`.
     fn value(&self, column: usize, place: usize) -> String {
         format!("$1[{place}]::{}", self.types.get(column).map_or("text", String::as_str))
     }
 }
 
-/// Converts values to the text that [`as_owner::run`] takes.
+/// Converts values to the text that `run_as::write::run` takes.
 fn texts<'r>(values: impl Iterator<Item = &'r OfferedValue>) -> Result<Vec<Option<&'r str>>> {
     let text = |value: &'r OfferedValue| value.text.as_deref().map(std::str::from_utf8).transpose();
     values

@@ -176,7 +176,7 @@ BEGIN
   END LOOP;
 END $$;
 
--- Drops the roles of agent/src/replication/copy/read_as.sql that an agent has left behind,
+-- Drops the roles of postgres/src/run_as/read_as.sql that an agent has left behind,
 -- unless another database needs them.
 CREATE FUNCTION {schema}.drop_reader_roles() RETURNS void LANGUAGE plpgsql SET session_replication_role = replica AS $$
 DECLARE name text;

@@ -1,17 +1,16 @@
-//! Looks up changed rows in one table and its indexes. Like a [reader](crate::replication::validate::reader), it does so as the table's
+//! Looks up changed rows in one table and its indexes. Like a [reader](read::Reader), it does so as the table's
 //! owner, in a read-only transaction that is rolled back.
 
 use std::collections::{HashMap, HashSet};
 
 use pgleap_postgres::pgoutput::{Cell, Relation};
+use pgleap_postgres::run_as::read;
 use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tokio_postgres::types::Json;
-
-use crate::replication::validate::reader;
 
 /// Longer values are not looked up.
 const MAX_VALUE_BYTES: usize = 8 << 10;
@@ -105,7 +104,7 @@ impl Connection {
         let create = if self.roles.contains(role) {
             String::new()
         } else {
-            reader::create_function(&function, &role.to_string())
+            read::create_function(&function, &role.to_string())
         };
         // One message, so that no lock is held while the server waits for the agent.
         let statements = format!(

@@ -10,7 +10,9 @@ SET standard_conforming_strings = on;
 SET statement_timeout = 0;
 CREATE DOMAIN pg_temp.pgleap_unchecked AS int CHECK (true);
 CREATE TEMPORARY TABLE pgleap_functions AS SELECT oid AS id, p AS original FROM pg_proc p LIMIT 0;
-CREATE TEMPORARY TABLE pgleap_constraints AS SELECT oid AS id, conbin AS expression FROM pg_constraint LIMIT 0;
+CREATE TEMPORARY TABLE pgleap_domain_checks AS SELECT oid AS id, conbin AS expression FROM pg_constraint LIMIT 0;
+
+{domain_checks}
 
 -- The planner never evaluates a function that returns a record.
 CREATE FUNCTION pg_temp.opaque() RETURNS record LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN NULL; END';
@@ -53,15 +55,12 @@ BEGIN
   LOOP
     PERFORM pg_temp.set_code(one.id, pg_temp.stub(one.original));
   END LOOP;
-  WITH saved AS (INSERT INTO pgleap_constraints SELECT oid, conbin FROM pg_constraint
-    WHERE contypid = ANY (created) AND contype = 'c' AND oid NOT IN (SELECT id FROM pgleap_constraints) RETURNING id)
-  UPDATE pg_constraint SET conbin = (SELECT conbin FROM pg_constraint WHERE contypid = 'pgleap_unchecked'::regtype)
-  FROM saved WHERE oid = id;
+  PERFORM pg_temp.pgleap_hide_domain_checks(created);
 END $$;
 
 CREATE PROCEDURE pg_temp.enable_code() LANGUAGE sql AS $$
   SELECT pg_temp.set_code(id, original) FROM pgleap_functions;
-  UPDATE pg_constraint SET conbin = expression FROM pgleap_constraints WHERE oid = id $$;
+  SELECT pg_temp.pgleap_restore_domain_checks() $$;
 
 CREATE EVENT TRIGGER pgleap_disable_code ON ddl_command_end
   WHEN TAG IN ('CREATE FUNCTION', 'CREATE DOMAIN', 'ALTER DOMAIN')

@@ -1,16 +1,15 @@
 //! Runs a statement on a user's table for many rows, as the table's owner. The owner cannot regain superuser
 //! privileges meanwhile.
 //!
-//! `SET ROLE` alone is not enough, because a function of the owner (of a trigger, a check, a type) can reset
-//! it. Within a SECURITY DEFINER function it cannot (guc.c, `GUC_NOT_WHILE_SEC_REST`). The owner could alter
-//! such a function. So each function is called only once, and is dropped afterwards.
+//! The sandbox cannot do this: it returns no rows, and refuses triggers that are deferred or use temporary tables.
 //!
 //! The owner's code must not leave anything in the session that the superuser runs later: see [`BODY`] and
 //! [`CLEAN_UP`].
 
 use pgleap_system::error::{Result, WithContext};
 
-use super::sql::{Session, ident, literal};
+use super::definer;
+use crate::sql::Session;
 
 /// Each row arrives as the text of an array, which the statement uses as `$1`.
 ///
@@ -18,7 +17,7 @@ use super::sql::{Session, ident, literal};
 /// another one, which takes a write. So a second round must write nothing: its subtransaction must not get a
 /// transaction ID. All names are qualified, because the owner's code can change `search_path`.
 const BODY: &str = "DECLARE one pg_catalog.text; held pg_catalog.int8; BEGIN \
-    FOREACH one IN ARRAY given LOOP RETURN QUERY EXECUTE statement USING one::pg_catalog.text[]; END LOOP; \
+    FOREACH one IN ARRAY given LOOP RETURN QUERY EXECUTE query USING one::pg_catalog.text[]; END LOOP; \
     SET CONSTRAINTS ALL IMMEDIATE; \
     held := (XIDS); \
     BEGIN \
@@ -34,22 +33,22 @@ const XIDS: &str = "SELECT pg_catalog.count(l.transactionid) FROM pg_catalog.pg_
 /// a `SET` outlasts the function.
 const CLEAN_UP: &str = "CLOSE ALL; DISCARD TEMP; SET search_path = ''; SET client_encoding = 'UTF8'";
 
-/// Runs the statement for each row. Returns the values of its only column, which is text. Closes all cursors
-/// of the session and drops its temporary objects.
+/// Runs the statement for each row, in the open transaction. Returns the values of its only column, which is text.
+/// Closes all cursors of the session and drops its temporary objects.
 pub async fn run(
     session: &Session,
-    (owner, name): (&str, &str),
+    owner: &str,
     statement: &str,
     rows: impl Iterator<Item = Vec<Option<&str>>>,
 ) -> Result<Vec<String>> {
-    let values = try_run(session, (owner, name), statement, rows).await;
+    let values = try_run(session, owner, statement, rows).await;
     values.with_context(|| format!("could not run a statement as role \"{owner}\""))
 }
 
 /// As [`run`], for callers that tell the server's errors apart.
 pub async fn try_run(
     session: &Session,
-    (owner, name): (&str, &str),
+    owner: &str,
     statement: &str,
     rows: impl Iterator<Item = Vec<Option<&str>>>,
 ) -> std::result::Result<Vec<String>, tokio_postgres::Error> {
@@ -57,16 +56,12 @@ pub async fn try_run(
     if rows.is_empty() {
         return Ok(Vec::new());
     }
-    let function = format!("pg_temp.{}", ident(name));
-    let create = format!(
-        "CREATE FUNCTION {function}(statement text, given text[]) RETURNS SETOF text LANGUAGE plpgsql SECURITY DEFINER \
-         SET search_path = '' AS {}; ALTER FUNCTION {function}(text, text[]) OWNER TO {}",
-        literal(&BODY.replace("XIDS", XIDS)),
-        ident(owner)
-    );
+    let create = definer::uncommitted("pgleap_write", owner, &BODY.replace("XIDS", XIDS));
+    let create = format!("{create}; ALTER FUNCTION pg_temp.pgleap_write SET search_path = ''");
     session.batch_execute(&create).await?;
     session.forget_prepared();
-    let results = session.query(&format!("SELECT * FROM {function}($1, $2)"), &[&statement, &rows]).await?;
+    let call = "SELECT * FROM pg_temp.pgleap_write($1, $2) AS r(value text)";
+    let results = session.query(call, &[&statement, &rows]).await?;
     session.batch_execute(CLEAN_UP).await?;
     Ok(results.iter().map(|row| row.get(0)).collect())
 }

@@ -1,45 +1,15 @@
-//! Reads a table as its owner.
+//! Reads a table as its owner, or plans a statement as its role.
 //!
 //! To plan any query, PostgreSQL evaluates constant function calls in the expressions of the table's indexes and
-//! statistics, as the current user. So queries run in a SECURITY DEFINER function, where the role cannot be changed,
-//! and in a read-only transaction that is rolled back. Unlike [`pgleap_postgres::as_owner`], this writes only when a session
-//! turns to another owner's table.
+//! statistics, as the current user. So queries run in a function of the role, and in a read-only transaction that is
+//! rolled back.
 
-use pgleap_postgres::sql::{Session, ident, literal};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 
-/// The function's owner is set in the catalog, because a recorded dependency would make DROP ROLE fail; see
-/// `drop_unused_readers` in `owners.sql`. REVOKE removes the dependencies of privileges.
-/// Members of `pg_read_all_data` can use this session's temporary schema. So only the bootstrap superuser (10) gets
-/// EXECUTE, and what a previous owner may have altered is reset.
-const PREPARE: &str = "DECLARE owner oid := OWNER; grantee regrole; \
-    acl aclitem[] := ARRAY[makeaclitem(10::oid, 10::oid, 'EXECUTE', false)]; BEGIN \
-    IF owner IS NULL THEN RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; \
-    END IF; \
-    IF to_regproc('pg_temp.pgleap_read') IS NULL THEN \
-      CREATE FUNCTION pg_temp.pgleap_read(query text, \
-        given text[]) RETURNS SETOF record LANGUAGE plpgsql SECURITY DEFINER \
-      AS BODY; \
-    END IF; \
-    FOR grantee IN SELECT DISTINCT a.grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) AS a \
-      WHERE oid = to_regproc('pg_temp.pgleap_read') AND a.grantee NOT IN (0, 10) \
-    LOOP EXECUTE format('REVOKE ALL ON FUNCTION pg_temp.pgleap_read FROM %s CASCADE', grantee); END LOOP; \
-    UPDATE pg_proc SET proowner = owner, proacl = acl, prosecdef = true, proconfig = NULL \
-    WHERE oid = to_regproc('pg_temp.pgleap_read') \
-      AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
-
-/// The owner may alter the function from another session at any time. So it runs only in a superuser's session, and only
-/// as its owner, which together prove that it still is SECURITY DEFINER. The owner may also have set `search_path`.
-const BODY: &str = "BEGIN \
-    IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on' OR NOT EXISTS (SELECT \
-      FROM pg_catalog.pg_proc \
-      WHERE proname OPERATOR(pg_catalog.=) 'pgleap_read' \
-        AND pronamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() \
-        AND pg_catalog.pg_get_userbyid(proowner) OPERATOR(pg_catalog.=) CURRENT_USER) \
-    THEN RAISE insufficient_privilege USING MESSAGE = 'function pgleap_read was altered, \
-    or called from another session'; END IF; \
-    RETURN QUERY EXECUTE query USING given; END";
+use super::definer::{self, REVOKE_GRANTS};
+use crate::catalog_writes::GIVE_FUNCTION;
+use crate::sql::{Session, ident, literal};
 
 /// Keeps users' event triggers from firing, and the commit from waiting for a standby.
 const LOCAL_SETTINGS: &str =
@@ -51,15 +21,48 @@ const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_rol
     AND NOT (has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_privilege(r.oid, relnamespace, 'USAGE') \
       AND (rolsuper OR rolbypassrls OR NOT (relrowsecurity AND relforcerowsecurity)))";
 
-/// Undoes [`pgleap_postgres::sql::NO_VIEWS`]. The functions of a view would not run as superuser here.
+/// Undoes [`crate::sql::NO_VIEWS`]. The functions of a view would not run as superuser here.
 const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings \
     WHERE name = 'restrict_nonsystem_relation_kind'";
 
 /// The transaction that creates the temporary function under this name. `owner` is an expression for its owner's OID.
-pub(crate) fn create_function(name: &str, owner: &str) -> String {
-    let block =
-        PREPARE.replace("BODY", &literal(BODY)).replace("pgleap_read", name).replacen("OWNER", owner, 1);
+/// It writes only when the owner changes. It commits, because a long read with a transaction ID would block the creation
+/// of logical slots.
+pub fn create_function(name: &str, owner: &str) -> String {
+    let create = definer::temporary(name, "RETURN QUERY EXECUTE query USING given");
+    let block = format!(
+        "DECLARE name text := 'pg_temp.{name}'; owner oid := {owner}; BEGIN \
+         IF owner IS NULL THEN \
+           RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; \
+         END IF; \
+         IF to_regproc(name) IS NULL THEN {create}; END IF; \
+         {REVOKE_GRANTS}; {GIVE_FUNCTION}; END"
+    );
     format!("BEGIN; {LOCAL_SETTINGS}; DO {}; COMMIT", literal(&block))
+}
+
+/// The statements that create or drop a function `read_as_OID` in this schema for each owner of a table. Standbys can
+/// use these too.
+pub fn set_permanent_functions(schema: &str, are_wanted: bool) -> String {
+    let create = definer::create(
+        "%1$s(shape anyelement, query text, low tid, high tid) RETURNS SETOF anyelement",
+        "%2$L",
+        "RETURN QUERY EXECUTE query USING low, high",
+    );
+    format!(
+        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {are_wanted}; \
+         SET LOCAL session_replication_role = replica;\n{}",
+        literal(&ident(schema)),
+        include_str!("read_as.sql")
+            .replace("{create}", &literal(&create))
+            .replace("{revoke_grants}", REVOKE_GRANTS)
+    )
+}
+
+/// The statements that give the open transaction a function `pg_temp.NAME(query text, given text[])` of this role,
+/// which returns records, and make it read-only. The caller has to roll back soon.
+pub fn for_transaction(name: &'static str, role: &str, body: &'static str) -> String {
+    format!("{}; SET TRANSACTION READ ONLY", definer::uncommitted(name, role, body))
 }
 
 /// One snapshot of one table. A session whose reader is dropped without [`Reader::end`] must not be used again.

@@ -1,6 +1,4 @@
--- The planner evaluates constant function calls in a table's indexes and statistics, so a query must not be planned as
--- superuser. validate/reader.rs explains the checks. A standby cannot create temporary functions, so these
--- are permanent.
+-- The reading functions of a copy. A standby cannot create temporary functions, so these are permanent.
 --
 -- A function of the table's owner would make its REASSIGN OWNED or DROP ROLE fail. So it belongs to a role of pgleap
 -- that is a member of that owner, and has no other privilege.
@@ -10,7 +8,6 @@ DECLARE
   prefix text := (parse_ident(current_setting('pgleap.schema')))[1] || '_read_';
   owner record;
   reader text;
-  grantee regrole;
 BEGIN
   FOR name IN
     SELECT oid::regprocedure FROM pg_proc
@@ -37,22 +34,8 @@ BEGIN
       EXECUTE format('CREATE ROLE %I %s IN ROLE %I',
         reader, CASE WHEN owner.rolbypassrls THEN 'BYPASSRLS' END, owner.rolname);
     END IF;
-    EXECUTE format($create$CREATE FUNCTION %s(shape anyelement, query text, low tid, high tid)
-      RETURNS SETOF anyelement LANGUAGE plpgsql SECURITY DEFINER AS $$
-      BEGIN
-        IF pg_catalog.current_setting('is_superuser') OPERATOR(pg_catalog.<>) 'on'
-          OR pg_catalog.pg_get_userbyid('%s') OPERATOR(pg_catalog.<>) CURRENT_USER
-        THEN
-          RAISE insufficient_privilege USING MESSAGE = 'this function was altered, or called by another role';
-        END IF;
-        RETURN QUERY EXECUTE query USING low, high;
-      END $$ $create$, name, quote_ident(reader)::regrole::oid);
-    -- REVOKE also removes the dependencies that default privileges have recorded.
-    FOR grantee IN SELECT DISTINCT a.grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) AS a
-      WHERE oid = name::regproc AND a.grantee NOT IN (0, 10)
-    LOOP
-      EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', name, grantee);
-    END LOOP;
+    EXECUTE format({create}, name, quote_ident(reader)::regrole::oid);
+    {revoke_grants};
     EXECUTE format('REVOKE ALL ON FUNCTION %1$s FROM PUBLIC; ALTER FUNCTION %1$s OWNER TO %2$I', name, reader);
   END LOOP;
 END $do$
