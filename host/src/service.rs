@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use pgleap_common::quote::conninfo;
+use pgleap_postgres::upstream::{Kind, psql};
 use pgleap_proto::agent::{ServiceFacts, ServiceQuery};
-
-use crate::pg::program;
 
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// A pooler accepts no `search_path`, so this has no operator and no unqualified name.
@@ -15,9 +13,8 @@ const QUERY: &str = "SELECT pg_catalog.current_setting('server_version_num'), \
 /// An empty `password` uses the login's file.
 pub async fn facts(query: &ServiceQuery, password: &str) -> ServiceFacts {
     let ServiceQuery { node, login, database } = query.clone();
-    let target = conninfo(&login.unwrap_or_default(), Some(&database), "pgleap");
-    let psql = program(&node.unwrap_or_default(), "psql").args(["-XAtqw", "-d", &target, "-c", QUERY]);
-    match psql.env("PGPASSWORD", password).within(TIMEOUT).run().await {
+    let psql = psql(&node.unwrap_or_default(), &login.unwrap_or_default(), Kind::Client(&database), &[QUERY]);
+    match async { psql?.env("PGPASSWORD", password).within(TIMEOUT).run().await }.await {
         Ok(printed) => {
             let (version, read_only) = printed.stdout.trim().split_once('|').unwrap_or_default();
             ServiceFacts {

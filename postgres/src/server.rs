@@ -7,7 +7,8 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError};
 use pgleap_system::program::Program;
 
-use crate::sql::{self, Session};
+use crate::connector::Connector;
+use crate::sql::Session;
 
 /// Distinguishes the servers that one process works with.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,7 +39,7 @@ impl Server for Node {
     }
 
     async fn connect(&self, database: &str) -> Result<Session> {
-        sql::connect(self, database).await
+        Connector::new(self, database)?.session().await
     }
 
     fn local_host(&self) -> Result<LocalHost<'_>> {

@@ -1,13 +1,11 @@
-//! SQL over the node's own unix socket, as its superuser. No credentials leave the host, because none are
-//! needed.
+//! A connection for SQL.
 
 use std::collections::HashMap;
-use std::io::{self, ErrorKind};
 use std::ops::Deref;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::pg_version::PgVersion;
 
 use crate::Server;
 pub use pgleap_common::quote::{ident, literal};
@@ -15,14 +13,11 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Config, NoTls, Row, Socket, Statement};
+use tokio_postgres::{Client, Config, Row, Socket, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
+use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
-
-/// Longest wait for a connection. The socket is local, so this limit matters only for a hung server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a starting server may take until it accepts a connection. After that, the server's last refusal
 /// becomes the error.
@@ -129,76 +124,7 @@ pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false
 /// Connects to one database of the node. Empties `search_path`, so that nothing in a user's schema can
 /// replace a catalog function. Names in statements must be qualified or come from `pg_catalog`.
 pub async fn connect(node: &Node, database: &str) -> Result<Session> {
-    let host = node.local_host()?;
-    let port = host.port();
-    let context = || {
-        format!(
-            "could not connect to database \"{database}\" of node {} (port {}, socket directory \"{}\")",
-            node.name,
-            port,
-            host.socket_dir().display()
-        )
-    };
-    let port = u16::try_from(port).with_context(context).with_code(Code::ConnectionFailed)?;
-    let mut config = Config::new();
-    config
-        .host_path(host.socket_dir())
-        .port(port)
-        .user(&node.superuser)
-        .dbname(database)
-        .application_name("pgleap")
-        .connect_timeout(CONNECT_TIMEOUT);
-    let session = Session::open(&config, NoTls).await.map_err(|cause| {
-        let error = StepError::from_error(&cause).context(context());
-        if is_absent(&cause) {
-            error
-                .with_code(Code::ServerDown)
-                .with_detail("The server is not running.")
-                .with_hint("Start the server, then retry.")
-        } else if error.has_sqlstate(&tokio_postgres::error::SqlState::UNDEFINED_DATABASE) {
-            error.with_code(Code::ConnectionFailed).with_hint(
-                "If it was dropped, or lost in a failover, run \"pgleap database exclude\" for it, then retry.",
-            )
-        } else {
-            error.with_code(Code::ConnectionFailed)
-        }
-    })?;
-    let later = later_timeouts(session.version());
-    session
-        .batch_execute(
-            // Overrides defaults of the role or the database.
-            // pgleap's own DDL is not replicated. Statements about the catalogs look costly to
-            // the planner, and compiling them takes longer than running them.
-            // Synchronous standbys may not exist yet, or no longer, while a step runs or is undone.
-            &format!(
-                "SET ROLE NONE; SET standard_conforming_strings = on; \
-             SET search_path = ''; SET pgleap.local = 'on'; SET jit = off; SET statement_timeout = 0; \
-             SET lock_timeout = 0; \
-             SET idle_in_transaction_session_timeout = 0; SET client_min_messages = warning; \
-             SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
-             SET synchronous_commit = local; {later}"
-            ),
-        )
-        .await
-        .with_context(context)
-        .with_code(Code::ConnectionFailed)?;
-    Ok(session)
-}
-
-/// Disables the timeouts that not every major version has. Looking them up in `pg_settings` would take a good
-/// part of the time of a login.
-fn later_timeouts(version: PgVersion) -> String {
-    let all = [
-        (Feature::IdleSessionTimeout, "SET idle_session_timeout = 0;"),
-        (Feature::TransactionTimeout, "SET transaction_timeout = 0;"),
-    ];
-    all.into_iter().filter(|(feature, _)| version.has(*feature)).map(|(_, statement)| statement).collect()
-}
-
-/// Whether the socket is missing or has no listener.
-fn is_absent(error: &tokio_postgres::Error) -> bool {
-    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
-    cause.is_some_and(|cause| matches!(cause.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+    node.connect(database).await
 }
 
 /// Drives the connection until it ends. After the session was dropped, only for a limited time.

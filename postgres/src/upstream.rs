@@ -10,6 +10,8 @@ use serde::de::DeserializeOwned;
 
 use crate::Server;
 
+const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
+
 /// What a server reports about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
@@ -27,9 +29,7 @@ pub struct Identity {
 /// Runs `IDENTIFY_SYSTEM` on a physical replication connection. This needs exactly the privilege that a
 /// standby's WAL receiver needs, and no database.
 pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
-    let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
-    let psql = node.local_host()?.program("psql").args(["-XAtqw", "-F", "|", "-d", &target]);
-    let psql = psql.args(["-c", "IDENTIFY_SYSTEM", "-c", "SHOW server_version_num"]);
+    let psql = psql(node, upstream, Kind::Physical, &["IDENTIFY_SYSTEM", "SHOW server_version_num"])?;
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
     parse_identity(&printed.stdout).ok_or_else(|| {
         StepError::new(
@@ -42,13 +42,8 @@ pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
 
 /// The server's values of these settings, in the order of the names. Uses the same kind of connection.
 pub async fn settings(node: &Node, upstream: &Conninfo, names: &[&str]) -> Result<Vec<String>> {
-    let target = format!("{} replication='true' connect_timeout='10'", conninfo(upstream, None, "pgleap"));
-    let show = names.iter().flat_map(|name| ["-c".to_owned(), format!("SHOW {name}")]);
-    let psql = node
-        .local_host()?
-        .program("psql")
-        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target])
-        .args(show);
+    let show = Vec::from_iter(names.iter().map(|name| format!("SHOW {name}")));
+    let psql = psql(node, upstream, Kind::Physical, &show)?;
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
     Ok(printed.stdout.lines().map(str::to_owned).collect())
 }
@@ -71,7 +66,7 @@ pub async fn query<T: DeserializeOwned>(
     database: &str,
     sql: &str,
 ) -> Result<T> {
-    let printed = psql(node, upstream, database, sql)?
+    let printed = psql(node, upstream, Kind::Sql(database), &[TIME_LIMIT, sql])?
         .run()
         .await
         .map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))?;
@@ -87,16 +82,7 @@ pub async fn replication_commands(
     database: &str,
     commands: &[String],
 ) -> Result<()> {
-    let target = format!(
-        "{} replication='database' connect_timeout='10'",
-        conninfo(upstream, Some(database), "pgleap")
-    );
-    let psql = node
-        .local_host()?
-        .program("psql")
-        .env("PGOPTIONS", "-c search_path= -c statement_timeout=0 -c lock_timeout=0");
-    let psql = psql.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
-    let ran = psql.args(commands.iter().flat_map(|command| ["-c".to_owned(), command.clone()])).run().await;
+    let ran = psql(node, upstream, Kind::Logical(database), commands)?.run().await;
     ran.map(drop).map_err(|e| unreachable(node, upstream, &format!("in database \"{database}\""), e))
 }
 
@@ -108,7 +94,7 @@ pub async fn first_rows(
     bytes: u64,
 ) -> Result<Vec<Vec<Option<String>>>> {
     let sql = format!("SET row_security = off; COPY {table_and_columns} TO STDOUT");
-    let printed = psql(node, upstream, database, &sql)?.first_bytes(bytes).await?;
+    let printed = psql(node, upstream, Kind::Sql(database), &[TIME_LIMIT, &sql])?.first_bytes(bytes).await?;
     Ok(parse_copy(&String::from_utf8_lossy(&printed)))
 }
 
@@ -134,14 +120,35 @@ fn parse_copy(text: &str) -> Vec<Vec<Option<String>>> {
     lines.map(|line| line.split('\t').map(value).collect()).collect()
 }
 
-fn psql(node: &Node, upstream: &Conninfo, database: &str, sql: &str) -> Result<Program> {
-    let target = format!("{} connect_timeout='10'", conninfo(upstream, Some(database), "pgleap"));
-    Ok(node
-        .local_host()?
-        .program("psql")
-        .env("PGCLIENTENCODING", "UTF8")
-        .env("PGOPTIONS", "-c search_path= -c statement_timeout=60000")
-        .args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target, "-c", sql]))
+/// A kind of connection, with its database.
+#[derive(Debug, Clone, Copy)]
+pub enum Kind<'a> {
+    /// That of a standby.
+    Physical,
+    /// That of a subscription.
+    Logical(&'a str),
+    /// An ordinary one, with an empty `search_path`.
+    Sql(&'a str),
+    /// That of a client, without the settings that a pooler would reject.
+    Client(&'a str),
+}
+
+/// Runs the commands up to the first error, and prints their rows.
+pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRef<str>]) -> Result<Program> {
+    let (database, replication) = match kind {
+        Kind::Physical => (None, "replication=true"),
+        Kind::Logical(database) => (Some(database), "replication=database"),
+        Kind::Sql(database) | Kind::Client(database) => (Some(database), ""),
+    };
+    let target = format!("{} connect_timeout=10 {replication}", conninfo(login, database, "pgleap"));
+    let psql = node.local_host()?.program("psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let psql = psql.args(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
+    Ok(match kind {
+        Kind::Physical | Kind::Client(_) => psql,
+        Kind::Logical(_) | Kind::Sql(_) => psql
+            .env("PGCLIENTENCODING", "UTF8")
+            .env("PGOPTIONS", "-c search_path= -c statement_timeout=0 -c lock_timeout=0"),
+    })
 }
 
 /// Rejects a publisher that has become a standby. Its slots would send nothing to a worker that waits for them

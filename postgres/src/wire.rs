@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
-use crate::Server;
+use crate::connector::Connector;
 
 const COPY_BYTES: usize = 128 << 10;
 const READ_BYTES: usize = 64 << 10;
@@ -37,7 +37,7 @@ pub struct Wire {
 
 impl Wire {
     /// Sends the commands, of which the last starts to stream. [`Wire::receive`] returns their errors.
-    pub async fn stream_changes(node: &Node, database: &str, commands: &[&str]) -> io::Result<Wire> {
+    pub async fn stream_changes(node: &Node, database: &str, commands: &[&str]) -> Result<Wire> {
         // A frozen agent must not retain WAL.
         let settings = [
             ("replication", "database"),
@@ -53,25 +53,8 @@ impl Wire {
         database: &str,
         settings: &[(&str, &str)],
         commands: &[&str],
-    ) -> io::Result<Wire> {
-        let host = node.local_host().map_err(|error| io::Error::other(error.to_string()))?;
-        let mut socket =
-            UnixStream::connect(host.socket_dir().join(format!(".s.PGSQL.{}", host.port()))).await?;
-        let parameters = [
-            ("user", node.superuser.as_str()),
-            ("database", database),
-            ("client_encoding", "UTF8"),
-            ("search_path", ""),
-            ("role", "none"),
-            ("standard_conforming_strings", "on"),
-            ("statement_timeout", "0"),
-            ("lock_timeout", "0"),
-        ];
-        let parameters = parameters.into_iter().chain(settings.iter().copied());
-        let mut messages = BytesMut::new();
-        frontend::startup_message(parameters, &mut messages)?;
-        commands.iter().try_for_each(|command| frontend::query(command, &mut messages))?;
-        socket.write_all(&messages).await?;
+    ) -> Result<Wire> {
+        let socket = Connector::new(node, database)?.socket(settings, commands).await?;
         Ok(Wire { socket, received: BytesMut::new(), skip: 0, pending: 1 + commands.len() })
     }
 

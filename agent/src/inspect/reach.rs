@@ -1,8 +1,7 @@
 //! Checks whether this host can reach another node's PostgreSQL in the same way as standbys and subscriptions
 //! will: by libpq, with its password file and TLS mode.
 
-use pgleap_common::quote::conninfo;
-use pgleap_host::pg;
+use pgleap_postgres::upstream::{Kind, psql};
 use pgleap_proto::agent::ReachFacts;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::error::{Code, StepError};
@@ -12,16 +11,14 @@ const UNREACHABLE_MESSAGES: [&str; 6] =
     ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"];
 
 pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
-    let to_database =
-        |login: &Conninfo| format!("{} connect_timeout=10", conninfo(login, Some("postgres"), "pgleap"));
-    let sql = to_database(target);
-    let replication = format!("{} replication=true connect_timeout=10", conninfo(target, None, "pgleap"));
+    let client = Kind::Client("postgres");
     let (sql, replication) = tokio::join!(
-        try_statement(node, &sql, "SELECT 1"),
-        try_statement(node, &replication, "IDENTIFY_SYSTEM")
+        try_statement(node, target, client, "SELECT 1"),
+        try_statement(node, target, Kind::Physical, "IDENTIFY_SYSTEM")
     );
-    let without_password = to_database(&Conninfo { passfile: "/nonexistent".to_owned(), ..target.clone() });
-    let passwordless = sql.is_none() && try_statement(node, &without_password, "SELECT 1").await.is_none();
+    let without_password = Conninfo { passfile: "/nonexistent".to_owned(), ..target.clone() };
+    let passwordless =
+        sql.is_none() && try_statement(node, &without_password, client, "SELECT 1").await.is_none();
     let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
     let replication_error = text(&replication);
     let lowercase = replication_error.to_lowercase();
@@ -37,8 +34,7 @@ pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
 }
 
 /// Runs the statement, and returns its error.
-async fn try_statement(node: &Node, conninfo: &str, statement: &str) -> Option<StepError> {
-    let psql =
-        pg::program(node, "psql").args(["-X", "-A", "-t", "-q", "-w", "-d", conninfo, "-c", statement]);
-    psql.run().await.err().map(|error| error.with_code(Code::UpstreamConnectionFailed))
+async fn try_statement(node: &Node, login: &Conninfo, kind: Kind<'_>, statement: &str) -> Option<StepError> {
+    let ran = async { psql(node, login, kind, &[statement])?.run().await };
+    ran.await.err().map(|error| error.with_code(Code::UpstreamConnectionFailed))
 }

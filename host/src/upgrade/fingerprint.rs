@@ -8,7 +8,7 @@
 //! nothing, and the rehearsal runs again.
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use pgleap_common::quote::conninfo;
+use pgleap_postgres::upstream::{Kind, psql};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::error::{Result, WithContext};
 
@@ -59,9 +59,10 @@ pub async fn of(subject: Subject<'_>, jobs: usize) -> Result<Option<String>> {
     };
     [version.as_str(), &node.bin_dir, libraries].into_iter().for_each(&mut add);
     let queries = databases.iter().cloned().map(|database| async move {
-        let target = conninfo(upstream, Some(&database), "pgleap");
-        let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", CATALOGS]);
-        psql.env("PGCLIENTENCODING", "UTF8").run().await.map(|printed| (database, printed.stdout))
+        psql(node, upstream, Kind::Sql(&database), &[CATALOGS])?
+            .run()
+            .await
+            .map(|printed| (database, printed.stdout))
     });
     let mut queries = futures::stream::iter(queries).buffered(jobs);
     while let Some((database, printed)) = queries.try_next().await? {

@@ -32,6 +32,7 @@ use pgleap_host::upgrade::restore_errors::Failures;
 use pgleap_host::upgrade::sample_rows;
 use pgleap_host::upgrade::scratch::Scratch;
 use pgleap_postgres::sql;
+use pgleap_postgres::upstream::{Kind, psql};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
 use pgleap_system::context::{Context, REHEARSAL};
@@ -166,9 +167,7 @@ async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String])
           WHERE datallowconn),
         'libraries', CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
                           THEN pg_catalog.current_setting('shared_preload_libraries') END)";
-    let target = conninfo(upstream, Some("template1"), "pgleap");
-    let psql = program(node, "psql").args(["-X", "-A", "-t", "-q", "-d", &target, "-c", query]);
-    let printed = psql.env("PGCLIENTENCODING", "UTF8").run().await.map_err(|error| {
+    let printed = psql(node, upstream, Kind::Sql("template1"), &[query])?.run().await.map_err(|error| {
         error
             .context(format!(
                 "could not query the old server at {}:{} as role \"{}\" from host {}",
