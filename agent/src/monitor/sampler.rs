@@ -1,10 +1,10 @@
 //! Takes a sample of one node: its state, and how far each database is replicated. This module is read-only.
 
 use std::collections::HashMap;
-use std::path::Path;
 
 use pgleap_host::fence::Scheduler;
 use pgleap_host::pg::apply::ApplyWatch;
+use pgleap_postgres::Server as _;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -200,7 +200,7 @@ impl Sampler {
         let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
         let name = if self.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
         let session = session(&mut self.session, &node, &self.record).await?;
-        let mut states = watch.observe(session, name, Path::new(&node.data_dir), now_us()).await?;
+        let mut states = watch.observe(session, name, node.local_host()?.data_dir(), now_us()).await?;
         states.retain(|state| cluster.databases.iter().any(|one| one.database == state.database));
         Ok(states)
     }

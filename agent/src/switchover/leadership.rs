@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pgleap_host::fence::{self, Content};
 use pgleap_host::pg::control;
 use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_postgres::Server;
 use pgleap_postgres::lease;
 use pgleap_postgres::sql;
 use pgleap_proto::agent::{LeadershipReply, LeadershipRequest};
@@ -37,7 +38,7 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
     let Some(session) = session else {
         let content = fence::hba_file(&node).await?.content()?;
         reply.fenced = matches!(content, Content::Fenced { .. });
-        let control = control::read(&node, std::path::Path::new(&node.data_dir)).await?;
+        let control = control::read(&node, node.local_host()?.data_dir()).await?;
         reply.timeline = control.timeline;
         return Ok(reply);
     };

@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_postgres::Server;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::KeepTraffic;
@@ -83,7 +84,8 @@ pub async fn check(config: &AgentConfig, operation: &str, name: &str) -> Result<
     let Some(NewNode { node, .. }) = load()? else { return Ok(()) };
     let _held = hold(&node).await;
     let Some(NewNode { node, role, logins }) = load()? else { return Ok(()) };
-    let has = |file: &str| Path::new(&node.data_dir).join(file).exists();
+    let data_dir = node.local_host()?.data_dir();
+    let has = |file: &str| data_dir.join(file).exists();
     let is_standby = has("standby.signal");
     let was_primary = role == Role::Primary;
     // pg_rewind and base backups copy the primary's fence.

@@ -24,10 +24,12 @@ pub mod rewind;
 mod rewritten;
 pub mod schedulers;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join3, try_join4};
+use pgleap_postgres::Server;
 use pgleap_proto::node::Node;
 
 pub use apply::errors as configuration_errors;
@@ -184,7 +186,7 @@ pub struct Fence {
     text: String,
     made_from: String,
     kept: AllowedClients,
-    state_dir: PathBuf,
+    config: Arc<AgentConfig>,
     bystanders: Bystanders,
 }
 
@@ -251,8 +253,16 @@ async fn prepare_with(
         .with_context(cannot)
         .with_code(Code::CannotFence)?;
     let text = file::marked(operation, &lines);
-    let (node, operation, state_dir) = (node.clone(), operation.to_owned(), config.state_dir.clone());
-    Ok(Fence { node, operation, file, text, made_from, kept, state_dir, bystanders: Bystanders::default() })
+    Ok(Fence {
+        node: node.clone(),
+        operation: operation.to_owned(),
+        file,
+        text,
+        made_from,
+        kept,
+        config: Arc::new(config.clone()),
+        bystanders: Bystanders::default(),
+    })
 }
 
 fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
@@ -398,7 +408,7 @@ pub async fn open_databases(node: &Node, operation: &str) -> Result<()> {
 /// be the primary's.
 pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
     let file = HbaFile::at(&configured(node, "hba_file").await?)?;
-    let own = std::fs::canonicalize(&node.data_dir)
+    let own = std::fs::canonicalize(node.local_host()?.data_dir())
         .with_context(|| format!("could not find directory \"{}\"", node.data_dir))?;
     if !file.path().starts_with(own) || file.content()? == Content::Open {
         return Ok(Vec::new());
@@ -413,7 +423,7 @@ pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
 
 /// Replaces a fence in the copy that Patroni makes at each start. A new member would take it for its own rules.
 pub async fn repair_backup(node: &Node) -> Result<()> {
-    let backup = std::path::Path::new(&node.data_dir).join("pg_hba.conf.backup");
+    let backup = node.local_host()?.data_dir().join("pg_hba.conf.backup");
     if !std::fs::read(&backup).is_ok_and(|text| file::is_fence(&text)) {
         return Ok(());
     }

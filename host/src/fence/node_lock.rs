@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
+use pgleap_postgres::Server;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -15,12 +16,12 @@ static MIGRATION_LOCKS: LazyLock<Mutex<HashMap<String, Arc<RwLock<()>>>>> = Lazy
 
 /// Waits until no other task holds the node's lock.
 pub async fn hold(node: &Node) -> OwnedMutexGuard<()> {
-    acquire(node.data_dir.clone()).await
+    acquire(node.id().0).await
 }
 
 /// A second lock, for repositioning the node's subscriptions. That waits for another host, which a fence must not.
 pub async fn hold_subscriptions(node: &Node) -> OwnedMutexGuard<()> {
-    acquire(format!("subscriptions of {}", node.data_dir)).await
+    acquire(format!("subscriptions of {}", node.id().0)).await
 }
 
 /// For a whole switchover attempt. Waits for a migration of the node's functions that is in progress.
@@ -36,7 +37,7 @@ pub fn exclude_switchovers(node: &Node) -> Result<OwnedRwLockWriteGuard<()>> {
 
 fn migration_lock(node: &Node) -> Arc<RwLock<()>> {
     let mut locks = MIGRATION_LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
-    locks.entry(node.data_dir.clone()).or_default().clone()
+    locks.entry(node.id().0).or_default().clone()
 }
 
 async fn acquire(key: String) -> OwnedMutexGuard<()> {

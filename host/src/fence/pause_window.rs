@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use pgleap_postgres::Server;
 use pgleap_proto::node::Node;
 use tokio::time::Instant;
 
@@ -20,11 +21,11 @@ pub fn extend(node: &Node) {
     DEFERRED_UNTIL
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
-        .insert(node.data_dir.clone(), Instant::now() + DEFER_DURATION);
+        .insert(node.id().0, Instant::now() + DEFER_DURATION);
 }
 
 /// Whether maintenance has to wait.
 pub fn is_active(node: &Node) -> bool {
     let ends = DEFERRED_UNTIL.lock().unwrap_or_else(PoisonError::into_inner);
-    ends.get(&node.data_dir).is_some_and(|end| *end > Instant::now())
+    ends.get(&node.id().0).is_some_and(|end| *end > Instant::now())
 }

@@ -20,8 +20,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use pgleap_common::units::count;
+use pgleap_postgres::Server;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_system::config::AgentConfig;
@@ -37,11 +39,10 @@ use crate::patroni::is_written_by_patroni;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::Rewind;
 use crate::state::records::{self, Record};
+use crate::task::{Scope, Task, table};
 
 /// Time between two checks of the file when no event arrives.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time until the agent retries an unreachable server, which may be starting.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long sessions that connected without the fence may take to exit.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -79,7 +80,18 @@ pub(super) fn start_guard(fence: &Fence) {
     let number = NEXT_WATCH_NUMBER.fetch_add(1, Ordering::Relaxed);
     // The watch of an earlier text notices that it was replaced, and ends.
     watches.insert(path.to_owned(), (number, fence.text.clone()));
-    tokio::spawn(Watch { fence: fence.clone(), number }.run());
+    let watch = Arc::new(Watch { fence: fence.clone(), number });
+    Scope::detached(fence.config.clone(), &fence.operation, &fence.node.name).spawn(
+        &table::FENCE_WATCH,
+        move |scope| Watching {
+            scope,
+            watch: watch.clone(),
+            events: None,
+            is_open: false,
+            is_persisted: false,
+            has_ended: false,
+        },
+    );
 }
 
 impl Fence {
@@ -97,7 +109,7 @@ impl Fence {
         if self.kept.patroni.users.is_empty() {
             return Ok(false);
         }
-        let record = records::load::<GuardRecord>(&self.state_dir, &self.operation, &self.node.name)?;
+        let record = records::load::<GuardRecord>(&self.config.state_dir, &self.operation, &self.node.name)?;
         Ok(record.is_none() || !spare(&self.file).exists())
     }
 }
@@ -131,46 +143,83 @@ fn is_patronis(file: &HbaFile) -> Result<bool> {
 /// meanwhile.
 pub fn resume(config: &Arc<AgentConfig>) {
     for (operation, name) in records::list::<GuardRecord>(&config.state_dir) {
-        let config = config.clone();
-        tokio::spawn(async move {
-            retry_until_ok(&name, POLL_INTERVAL, || resume_one(&config, &operation, &name)).await;
-        });
+        let scope = Scope::detached(config.clone(), &operation, &name);
+        tokio::spawn(scope.complete(&table::RESUME_FENCE, resume_one));
     }
 }
 
-async fn retry_until_ok<W>(node: &str, delay: Duration, work: impl Fn() -> W)
-where
-    W: Future<Output = Result<()>>,
-{
-    let mut logged = String::new();
-    while let Err(error) = work().await {
-        let reason = error.to_string();
-        if logged != reason {
-            tracing::warn!(node, reason, "could not maintain a fence; retrying");
-            logged = reason;
-        }
-        sleep(delay).await;
-    }
-}
-
-async fn resume_one(config: &AgentConfig, operation: &str, name: &str) -> Result<()> {
+async fn resume_one(scope: Scope) -> Result<()> {
+    let Scope { config, operation, name, .. } = &scope;
     let Some(GuardRecord { node, logins, .. }) = records::load(&config.state_dir, operation, name)? else {
         return Ok(());
     };
     let _held = crate::fence::hold(&node).await;
-    let is_there = Path::new(&node.data_dir).join("PG_VERSION").exists();
+    let is_there = node.local_host()?.data_dir().join("PG_VERSION").exists();
     let file = if is_there { Some(super::hba_file(&node).await?) } else { None };
     let Some(file) = file.filter(|file| spare(file).exists()) else {
         return records::remove::<GuardRecord>(&config.state_dir, operation, name);
     };
     let is_ours = match file.content()? {
-        Content::Fenced { operation: found, .. } => found == operation,
+        Content::Fenced { operation: found, .. } => found == *operation,
         Content::Open => is_patronis(&file)?,
     };
     if is_ours {
         super::prepare(config, &node, operation, &logins).await?.ensure(TERMINATE_TIMEOUT).await?;
     }
     Ok(())
+}
+
+/// The task of a watch. A round lasts until the next event.
+struct Watching {
+    scope: Scope,
+    watch: Arc<Watch>,
+    events: Option<pipe::Receiver>,
+    /// The server may have read what Patroni wrote.
+    is_open: bool,
+    is_persisted: bool,
+    has_ended: bool,
+}
+
+#[async_trait]
+impl Task for Watching {
+    async fn round(&mut self) -> Result<()> {
+        let events = match self.events.take() {
+            Some(events) => self.wait(&events).await.map(|()| events)?,
+            None => self.watch.begin()?,
+        };
+        let restored = self.watch.put_back()?;
+        self.events = Some(events);
+        match restored {
+            Some(restored) => self.is_open |= restored,
+            None => self.watch.end().map(|()| self.has_ended = true)?,
+        }
+        Ok(())
+    }
+
+    fn next(&self, period: Duration) -> Option<Duration> {
+        (!self.has_ended).then_some(period)
+    }
+}
+
+impl Watching {
+    async fn wait(&mut self, events: &pipe::Receiver) -> Result<()> {
+        let watch = self.watch.clone();
+        let close = move |_| watch.clone().close();
+        tokio::select! {
+            ready = events.readable() => {
+                ready.with_context(could_not("watch", self.watch.fence.file.path()))?;
+                // The kind of event does not matter, since the file itself is checked next.
+                while events.try_read(&mut [0; 4096]).is_ok_and(|read| read > 0) {}
+            }
+            () = self.scope.clone().complete(&table::LOAD_FENCE, close), if self.is_open => self.is_open = false,
+            // Waits before it writes to the disk, because clients may be waiting for the disk.
+            () = sleep(POLL_INTERVAL), if !(self.is_open && self.is_persisted) => if !self.is_persisted {
+                self.watch.persist()?;
+                self.is_persisted = true;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The watch on one fence.
@@ -187,22 +236,20 @@ impl Watch {
         is_own.then_some(watches)
     }
 
-    async fn run(self) {
-        let Fence { node, file, state_dir, operation, .. } = &self.fence;
-        retry_until_ok(&node.name, RETRY_DELAY, || self.watch()).await;
+    fn end(&self) -> Result<()> {
+        let Fence { node, file, config, operation, .. } = &self.fence;
         if let Some(mut watches) = self.claim() {
             watches.remove(file.path());
         }
         let watches = watches();
-        if !watches.contains_key(file.path())
-            && let Err(error) = records::remove::<GuardRecord>(state_dir, operation, &node.name)
-        {
-            tracing::warn!(node = node.name, reason = %error, "could not remove the record of a fence");
+        if watches.contains_key(file.path()) {
+            return Ok(());
         }
+        records::remove::<GuardRecord>(&config.state_dir, operation, &node.name)
     }
 
-    /// Guards the file until the fence ends.
-    async fn watch(&self) -> Result<()> {
+    /// Returns the events of the file's directory.
+    fn begin(&self) -> Result<pipe::Receiver> {
         let path = self.fence.file.path();
         let context = || format!("could not watch file \"{}\"", path.display());
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).with_context(context)?;
@@ -211,28 +258,7 @@ impl Watch {
         // An inotify descriptor becomes readable like a pipe, and is read like one.
         let events = pipe::Receiver::from_owned_fd_unchecked(inotify.into()).with_context(context)?;
         self.write_spare()?;
-        // `open`: the server may have read what Patroni wrote. `persisted`: the record for the next start of
-        // the agent is written.
-        let (mut open, mut persisted) = (false, false);
-        while let Some(put_back) = self.put_back()? {
-            open |= put_back;
-            tokio::select! {
-                ready = events.readable() => {
-                    ready.with_context(context)?;
-                    // The kind of event does not matter, since the file itself is checked next.
-                    while events.try_read(&mut [0; 4096]).is_ok_and(|read| read > 0) {}
-                }
-                () = retry_until_ok(&self.fence.node.name, RETRY_DELAY, || self.close()), if open => {
-                    open = false;
-                }
-                // Waits before it writes to the disk, because clients may be waiting for the disk.
-                () = sleep(POLL_INTERVAL) => if !persisted {
-                    self.persist()?;
-                    persisted = true;
-                }
-            }
-        }
-        Ok(())
+        Ok(events)
     }
 
     /// Puts a copy of the fence beside the file, for the next time.
@@ -249,7 +275,7 @@ impl Watch {
         // The step and the background task may both get here, and would share one temporary file.
         static SAVING: Mutex<()> = Mutex::new(());
         let _saving = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
-        let Fence { file, node, operation, kept, state_dir, .. } = &self.fence;
+        let Fence { file, node, operation, kept, config, .. } = &self.fence;
         let spare = spare(file);
         match File::open(&spare).and_then(|file| file.sync_all()) {
             // The fence was lifted meanwhile. The next check notices that.
@@ -258,7 +284,7 @@ impl Watch {
         }
         file.sync()?;
         records::save(
-            state_dir,
+            &config.state_dir,
             operation,
             &node.name,
             &GuardRecord { node: node.clone(), logins: kept.logins.clone(), rewind: kept.rewind.clone() },
@@ -299,7 +325,7 @@ impl Watch {
     }
 
     /// Makes the server load the fence, and terminates the sessions that connected without it.
-    async fn close(&self) -> Result<()> {
+    async fn close(self: Arc<Self>) -> Result<()> {
         let node = &self.fence.node;
         let _held = crate::fence::hold(node).await;
         if self.claim().is_none() {
@@ -340,7 +366,7 @@ mod tests {
             text: super::super::file::marked("app-1", "local all postgres peer\n"),
             made_from: RULES.into(),
             kept: Default::default(),
-            state_dir: directory.join("state"),
+            config: Arc::new(AgentConfig { state_dir: directory.join("state"), ..AgentConfig::of_host("h") }),
             bystanders: Default::default(),
         }
     }
@@ -356,7 +382,7 @@ mod tests {
         assert!(fence.lacks_persistent_guard().unwrap());
         fence.persist_guard().unwrap();
         assert!(!fence.lacks_persistent_guard().unwrap());
-        assert_eq!(records::list::<GuardRecord>(&fence.state_dir).len(), 1);
+        assert_eq!(records::list::<GuardRecord>(&fence.config.state_dir).len(), 1);
     }
 
     #[test]

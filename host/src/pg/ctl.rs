@@ -1,10 +1,11 @@
 //! Starts and stops PostgreSQL behind one narrow interface, which also covers servers that a Patroni runs.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_postgres::Server;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -31,7 +32,7 @@ pub enum ServerState {
 pub enum StopMode {
     /// Disconnects everyone, writes the shutdown checkpoint, and lets standbys receive it.
     Fast,
-    /// Only for a server whose data is removed afterwards.
+    /// Only for a server whose data is removed or rewound afterwards.
     Immediate,
 }
 
@@ -65,7 +66,7 @@ pub fn manager(node: &Node) -> Box<dyn ProcessManager> {
 pub async fn state(node: &Node) -> Result<ServerState> {
     // Reads the pid file, whose first line is the postmaster's pid. `pg_ctl status` exits with 3 for "not
     // running" and 4 for "no such directory", which looks like a failing program.
-    let file = Path::new(&node.data_dir).join("postmaster.pid");
+    let file = node.local_host()?.data_dir().join("postmaster.pid");
     let wait = Wait::of(PID_FILE_TIMEOUT);
     let pid: i32 = loop {
         let text = match tokio::fs::read_to_string(&file).await {
@@ -87,7 +88,7 @@ pub async fn state(node: &Node) -> Result<ServerState> {
     // The file may be left from a crashed server. So the process has to be alive, and to work in this
     // directory.
     let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
-    let data_dir = std::fs::canonicalize(&node.data_dir);
+    let data_dir = std::fs::canonicalize(node.local_host()?.data_dir());
     Ok(match (cwd, data_dir) {
         (Ok(cwd), Ok(data_dir)) if cwd == data_dir => ServerState::Running { pid },
         _ => ServerState::Stopped,

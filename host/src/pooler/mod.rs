@@ -51,6 +51,7 @@ use self::hold::End;
 use self::state::SavedSettings;
 use self::waited::{Waited, micros};
 use crate::state::fencing_tokens::FencingToken;
+use crate::task::{Scope, table};
 
 pub use self::driver::{Absent, Driver, Ends, SessionPools, of};
 pub use self::pgbouncer::installed::Installed;
@@ -62,8 +63,6 @@ type Key = (String, String);
 /// Time between the end of a pause and restoring the settings that were changed for it. By then clients have
 /// their servers again, and PgBouncer has not retried a failing server too often.
 const RESTORE_DELAY: Duration = Duration::from_secs(2);
-/// Longest delay between two attempts to restore these settings.
-const MAX_RESTORE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the server processes that serve a pooler.
 pub async fn server_pids(config: &Arc<AgentConfig>, pooler: &Pooler) -> Result<Vec<i32>> {
@@ -128,7 +127,7 @@ struct Ready {
 
 impl Poolers {
     /// Starts without armed poolers. Takes over the pauses that an earlier agent has not ended.
-    pub fn new(host: &crate::task::Scope, tls: TlsIdentity) -> Arc<Poolers> {
+    pub fn new(host: &Scope, tls: TlsIdentity) -> Arc<Poolers> {
         let config = host.config.clone();
         let lease = PauseLease::all(&config.state_dir);
         let poolers = Arc::new_cyclic(|own| Poolers {
@@ -392,23 +391,26 @@ impl Poolers {
     /// Has the driver restore, after a while, the settings that it changed for a pause. Returns when.
     fn settle(&self, key: Key, pooler: Pooler) -> Instant {
         let (own, due) = (self.own.clone(), Instant::now() + RESTORE_DELAY);
-        tokio::spawn(async move {
-            let mut wait = RESTORE_DELAY;
-            loop {
-                sleep(wait).await;
-                let Some(poolers) = own.upgrade() else { return };
-                let pooler = pooler.clone();
-                let settled = poolers.detached(key.clone(), async move |poolers, key, slot| {
-                    // Another pause has begun since then, or is about to. Its end restores the settings.
-                    if slot.lease.is_some() || slot.restore_at > Some(due) {
-                        return Ok(());
-                    }
-                    of(&poolers.config, &key.0, &pooler)?.settle().await
-                });
-                let Err(error) = settled.await else { return };
-                tracing::warn!(operation = key.0, pooler = key.1, %error, "could not restore pooler settings yet");
-                wait = (wait * 2).min(MAX_RESTORE_RETRY_DELAY);
+        let round = move |scope: Scope| {
+            let poolers = own.upgrade();
+            let pooler = pooler.clone();
+            async move {
+                let Some(poolers) = poolers else { return Ok(()) };
+                let settled =
+                    poolers.detached((scope.operation, scope.name), async move |poolers, key, slot| {
+                        // Another pause has begun since then, or is about to. Its end restores the settings.
+                        if slot.lease.is_some() || slot.restore_at > Some(due) {
+                            return Ok(());
+                        }
+                        of(&poolers.config, &key.0, &pooler)?.settle().await
+                    });
+                settled.await
             }
+        };
+        let scope = Scope::detached(self.config.clone(), &key.0, &key.1);
+        tokio::spawn(async move {
+            sleep(RESTORE_DELAY).await;
+            scope.complete(&table::POOLER_SETTINGS, round).await;
         });
         due
     }

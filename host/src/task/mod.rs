@@ -8,7 +8,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -69,10 +69,14 @@ pub trait Subject: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 struct Entry {
     spec: &'static Spec,
+    /// Identifies the agent.
+    state_dir: PathBuf,
     operation: String,
     name: String,
     history: Mutex<History>,
 }
+
+static ENTRIES: Mutex<Vec<Weak<Entry>>> = Mutex::new(Vec::new());
 
 /// The host, or something on it, for which tasks run.
 #[derive(Debug, Clone)]
@@ -84,8 +88,6 @@ pub struct Scope {
     /// The name of the node, pooler or balancer.
     pub name: String,
     subject: Option<Arc<dyn Subject>>,
-    /// Those of all scopes.
-    entries: Arc<Mutex<Vec<Weak<Entry>>>>,
     /// Interrupts the rounds in progress.
     aborted: CancellationToken,
     /// Lets them complete.
@@ -105,9 +107,17 @@ impl Scope {
             operation: String::new(),
             name: String::new(),
             subject: None,
-            entries: Arc::default(),
             aborted,
             stopped: CancellationToken::new(),
+        }
+    }
+
+    /// A scope whose tasks run until they are complete.
+    pub fn detached(config: Arc<AgentConfig>, operation: &str, name: &str) -> Scope {
+        Scope {
+            operation: operation.to_owned(),
+            name: name.to_owned(),
+            ..Scope::host(config, CancellationToken::new())
         }
     }
 
@@ -150,6 +160,22 @@ impl Scope {
         self.spawn(spec, move |scope| Stateless(scope, round.clone()));
     }
 
+    /// Repeats a round until it succeeds.
+    pub async fn complete<F>(
+        self,
+        spec: &'static Spec,
+        round: impl Fn(Scope) -> F + Clone + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let round = move |scope: Scope| {
+            let stopped = scope.stopped.clone();
+            round(scope).map(move |result| result.inspect(|()| stopped.cancel()))
+        };
+        let scope = Scope { stopped: self.stopped.child_token(), ..self };
+        scope.drive(spec, Box::new(move |scope| Box::new(Stateless(scope, round.clone())))).await;
+    }
+
     /// Calls `start` for each record of one kind. The tasks that it spawns end after the record has been removed.
     pub fn for_each<R: Record>(&self, start: impl Fn(&Scope) + Send + Sync + 'static) {
         let start: Start = Arc::new(start);
@@ -165,12 +191,12 @@ impl Scope {
 
     /// The tasks of an operation, and those of the host that have ever failed.
     pub fn states(&self, operation: &str) -> Vec<TaskState> {
-        let entries = Vec::from_iter(lock(&self.entries).iter().filter_map(Weak::upgrade));
+        let entries = Vec::from_iter(lock(&ENTRIES).iter().filter_map(Weak::upgrade));
         let state = |entry: &Arc<Entry>| {
             let state = lock(&entry.history).state(entry.spec);
             let is_wanted =
                 entry.operation == operation || entry.operation.is_empty() && state.last_error.is_some();
-            is_wanted.then(|| TaskState {
+            (is_wanted && entry.state_dir == self.config.state_dir).then(|| TaskState {
                 host: self.config.host.clone(),
                 subject: entry.name.clone(),
                 ..state
@@ -196,12 +222,13 @@ impl Scope {
     fn register(&self, spec: &'static Spec) -> Arc<Entry> {
         let entry = Entry {
             spec,
+            state_dir: self.config.state_dir.clone(),
             operation: self.operation.clone(),
             name: self.name.clone(),
             history: Mutex::default(),
         };
         let entry = Arc::new(entry);
-        let mut entries = lock(&self.entries);
+        let mut entries = lock(&ENTRIES);
         entries.retain(|entry| entry.strong_count() > 0);
         entries.push(Arc::downgrade(&entry));
         entry

@@ -69,9 +69,16 @@ pub const REWIND_ACCESS: Spec = every("rewind-access", 2_000, ANY);
 pub const FILES: Spec = every("files", 2_000, ANY);
 pub const BALANCER: Spec = every("balancer", 250, ANY);
 pub const MEMBER_POOLER: Spec = every("member-pooler", 500, ANY);
+pub const TAKEOVER: Spec = Spec { is_long: true, ..every("takeover", 2_000, ANY) };
 pub const WRITE_OWNER: Spec = every("write-owner", 1_000, ANY);
 pub const APPLY_RATE: Spec = every("apply-rate", 0, ANY);
 pub const STREAMS: Spec = Spec { is_long: true, ..every("streams", 0, ANY) };
+
+// Started on demand, until their work is done.
+pub const FENCE_WATCH: Spec = Spec { is_long: true, ..every("fence-watch", 0, ANY) };
+pub const LOAD_FENCE: Spec = every("load-fence", 100, ANY);
+pub const RESUME_FENCE: Spec = every("resume-fence", 250, ANY);
+pub const POOLER_SETTINGS: Spec = every("pooler-settings", 2_000, ANY);
 
 // For each node, by its role.
 pub const SAMPLE: Spec = every("sample", 500, NODES);

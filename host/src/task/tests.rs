@@ -41,7 +41,8 @@ impl Task for (Arc<Fake>, u32) {
 fn start(name: &str) -> (Scope, Arc<Fake>, DropGuard) {
     let node = Node { data_dir: name.to_owned(), ..Node::default() };
     let fake = Arc::new(Fake { node, role: Role::Subscriber.into(), behavior: "".into(), rounds: 0.into() });
-    let host = Scope::host(Arc::new(AgentConfig::of_host("h")), CancellationToken::new());
+    let config = AgentConfig { state_dir: name.into(), ..AgentConfig::of_host("h") };
+    let host = Scope::host(Arc::new(config), CancellationToken::new());
     let (scope, guard) = host.child("op", name, Some(fake.clone()));
     let own = fake.clone();
     scope.spawn(&SPEC, move |_| (own.clone(), 0_u32));
@@ -100,4 +101,22 @@ async fn unreadable_directory_is_reported_and_stops_no_task() {
     std::fs::remove_file(&records).unwrap();
     advance(2.0).await;
     assert_eq!(names().await, ["records"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_on_demand_is_shown_until_it_succeeds() {
+    let (host, fake, guard) = start("demand");
+    drop(guard);
+    *lock(&fake.behavior) = "failed";
+    let own = fake.clone();
+    let round = move |_| {
+        let mut task = (own.clone(), 0_u32);
+        async move { task.round().await }
+    };
+    let work = tokio::spawn(Scope::detached(host.config.clone(), "op", "n").complete(&SPEC, round));
+    advance(60.0).await;
+    assert!(host.states("op")[0].needs_attention && !work.is_finished());
+    *lock(&fake.behavior) = "";
+    work.await.unwrap();
+    assert_eq!(host.states("op"), []);
 }

@@ -66,7 +66,8 @@ impl Failures {
 /// The time until a task's next round. A server that returns must be noticed within the usual period.
 pub fn delay(period: Duration, failures: u32, error: &StepError) -> Duration {
     let doublings = if error.is_transient() { 0 } else { failures.saturating_sub(1).min(MAX_DOUBLINGS) };
-    (period.max(DELAYS.0) * 2_u32.pow(doublings)).min(DELAYS.1).max(period)
+    let first = if period.is_zero() { DELAYS.0 } else { period };
+    (first * 2_u32.pow(doublings)).min(DELAYS.1).max(period)
 }
 
 /// Repeats work that lists objects and then uses them, while DDL gets in between.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_common::slot::SlotName;
+use pgleap_postgres::Server;
 use pgleap_postgres::slots::{self, Slot};
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
@@ -32,7 +33,7 @@ fn is_stale(slot: &Slot, in_recovery: bool, ended: bool) -> bool {
 pub(super) async fn round(monitored: Arc<MonitoredNode>) -> Result<()> {
     let node = &monitored.node;
     // A sample shows neither trailing slots nor those of pending databases.
-    let present = names(Path::new(&node.data_dir), &monitored.record);
+    let present = names(node.local_host()?.data_dir(), &monitored.record);
     let has_stale = monitored.sample().and_then(|sample| sample.server.ok()).is_some_and(|server| {
         let is_copy = |name: &String| server.slots.iter().any(|slot| slot.slot == *name && slot.synced);
         server.in_recovery && !present.is_ok_and(|names| names.iter().all(is_copy))
@@ -53,7 +54,7 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    for name in &names(Path::new(&node.data_dir), record)? {
+    for name in &names(node.local_host()?.data_dir(), record)? {
         let found = slots::find(&session, name).await?;
         if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
             slots::drop(&session, name, Evidence::RowsRemain).await?;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use futures::future::{try_join, try_join_all};
+use pgleap_postgres::Server;
 use pgleap_postgres::sql::Session;
 use pgleap_postgres::{large_objects, subscriptions};
 use pgleap_proto::handover::LARGE_OBJECTS;
@@ -27,7 +28,7 @@ static VERIFIED: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Verified>>>> = Mut
 
 /// Waits for the copy that is in progress in this database.
 async fn lock(view: &View, database: &str) -> OwnedMutexGuard<Verified> {
-    let place = (view.node().data_dir.clone(), database.to_owned());
+    let place = (view.node().id().0, database.to_owned());
     let verified = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner).entry(place).or_default().clone();
     verified.lock_owned().await
 }
