@@ -71,7 +71,7 @@ impl Finish {
                     .any(|step| step.id.starts_with(name))
             };
             let pause = if self.take_port && has_step("retire.take_service") {
-                " While the members move to the old scope, Patroni is paused, without automatic failover."
+                " While the members move to the old scope, Patroni is paused, and a failover takes longer or may need \"pgleap abandon\"."
             } else {
                 ""
             };

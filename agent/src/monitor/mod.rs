@@ -24,7 +24,6 @@ pub mod tasks;
 mod throughput;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use pgleap_common::tls::TlsIdentity;
@@ -32,6 +31,7 @@ use pgleap_host::pg::history;
 use pgleap_host::state::events;
 use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_host::task::{Scope, lock};
+use pgleap_postgres::Server;
 use pgleap_proto::agent::{DdlReply, NodeDdlRequest, TasksReply, TasksRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -92,6 +92,7 @@ impl Monitor {
         }
         tasks::fences::start(&host);
         pgleap_host::balancer::start(&host);
+        pgleap_host::patroni::takeover_guard::start(&host);
         crate::replication::continuity::start(&host);
         Ok(Arc::new(Monitor { host, config, monitors, wal, _ended: guard }))
     }
@@ -248,7 +249,8 @@ fn forks(node: &Node, timeline: u32) -> Vec<Fork> {
     if timeline <= 1 {
         return Vec::new();
     }
-    let known = history::all(Path::new(&node.data_dir), timeline).unwrap_or_default();
+    let known =
+        node.local_host().and_then(|host| history::all(host.data_dir(), timeline)).unwrap_or_default();
     known.into_iter().map(|fork| Fork { parent: fork.parent, lsn: fork.switch.0 }).collect()
 }
 

@@ -71,6 +71,9 @@ pub struct Status {
     /// When it last reached its DCS, in seconds since 1970.
     #[serde(default)]
     pub dcs_last_seen: u64,
+    /// Its WAL senders.
+    #[serde(default)]
+    pub replication: Vec<serde_json::Value>,
     /// Patroni itself.
     #[serde(default)]
     pub patroni: About,

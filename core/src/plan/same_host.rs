@@ -93,6 +93,15 @@ impl Plan {
             .collect()
     }
 
+    /// The addresses of the members that move to the old Patroni's service.
+    fn moving_members(&self) -> Vec<Patroni> {
+        let members = self.steps.iter().find_map(|step| match &step.action.kind {
+            Some(Kind::TakePort(take)) if !take.old_members.is_empty() => Some(take.old_members.clone()),
+            _ => None,
+        });
+        members.unwrap_or_default()
+    }
+
     /// The action that takes the place of a step's own when the new members replace the old ones.
     pub fn replacing(&self, step: &PlannedStep, action: &Action) -> Option<Action> {
         let kind = match action.kind.clone()? {
@@ -106,9 +115,11 @@ impl Plan {
                 }
                 Kind::TakePort(TakePort { primary_port, ..take })
             }
-            Kind::TakePort(take) if take.rest_port => {
-                Kind::TakePort(TakePort { poolers: self.poolers_of(&take.old.as_ref()?.name), ..take })
-            }
+            Kind::TakePort(take) if take.rest_port => Kind::TakePort(TakePort {
+                poolers: self.poolers_of(&take.old.as_ref()?.name),
+                old_members: self.moving_members(),
+                ..take
+            }),
             Kind::ConvertMember(mut convert) => {
                 // The new leader has an old member's REST port by then.
                 let scope = convert.new_members.first()?.scope.clone();
@@ -124,7 +135,11 @@ impl Plan {
                     old: Some(old.clone()),
                     ..TakePort::default()
                 };
-                Kind::TakePort(TakePort { rest_port: true, ..self.successor(&old.name).unwrap_or(alone) })
+                Kind::TakePort(TakePort {
+                    rest_port: true,
+                    old_members: self.moving_members(),
+                    ..self.successor(&old.name).unwrap_or(alone)
+                })
             }
             _ => return None,
         };

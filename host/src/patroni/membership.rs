@@ -29,12 +29,15 @@ fn refusal(message: impl Into<String>) -> StepError {
     StepError::new(Code::MemberNotConverted, message)
 }
 
+pub(super) fn is_on(dynamic: &Value, key: &str) -> bool {
+    let text = dynamic[key].to_string().trim_matches('"').to_lowercase();
+    !["null", "false", "off", "no", "0"].contains(&text.as_str())
+}
+
 /// How many standbys a commit requires according to a dynamic configuration.
 pub fn required_standbys(dynamic: &Value) -> u32 {
-    let text = |key: &str| dynamic[key].to_string().trim_matches('"').to_lowercase();
-    let is_on = |key| !["null", "false", "off", "no", "0"].contains(&text(key).as_str());
     // Patroni lowers synchronous_node_count to the number of standbys that it has, but not below one.
-    u32::from(is_on("synchronous_mode") && is_on("synchronous_mode_strict"))
+    u32::from(is_on(dynamic, "synchronous_mode") && is_on(dynamic, "synchronous_mode_strict"))
 }
 
 /// The member's slot, if a dynamic configuration has Patroni keep it after the member has left.

@@ -16,6 +16,7 @@ mod seed;
 mod streams;
 mod takeover;
 pub mod takeover_files;
+pub mod takeover_guard;
 mod template;
 mod validator;
 

@@ -1,7 +1,7 @@
 //! Moves a new member to the service, file and scope of the stopped old one, while PostgreSQL keeps running.
 //!
 //! The cluster is paused from the first move until after the last, so neither scope promotes a standby. A Patroni that
-//! finds no configuration in the DCS uses its cache, which has the pause.
+//! finds no configuration in the DCS uses its cache, which has the pause. See also [`super::takeover_guard`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use pgleap_system::wait::Wait;
 use serde_json::{Value, json};
 
 use super::daemon::DYNAMIC_CONFIG_CACHE;
-use super::membership::{disabled, is_primary, rename};
+use super::membership::{disabled, is_on, is_primary, rename};
 use super::port::HeldPort;
 use super::takeover_files::{lost_edit, member_file, set_options};
 use super::{Daemon, rest};
@@ -26,7 +26,10 @@ use crate::pg::ctl::{self, ServerState};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The key of the dynamic configuration that distinguishes pgleap's pause from the operator's.
-const OWN_PAUSE: &str = "pgleap_paused";
+pub(super) const OWN_PAUSE: &str = "pgleap_paused";
+const STRICT: &str = "synchronous_mode_strict";
+/// Has the operator's value of [`STRICT`] in an array, because a patch cannot store null.
+const SAVED_STRICT: &str = "pgleap_strict";
 
 /// The move of one member.
 pub struct Takeover<'a> {
@@ -105,8 +108,9 @@ impl Takeover<'_> {
             if self.statuses(old.scope()).await.is_empty() {
                 self.remove_keys(new.file()?, old.scope(), "").await?;
             }
-            if before.dynamic().await?["pause"] != true {
-                before.patch(&json!({"pause": true, OWN_PAUSE: true})).await?;
+            let dynamic = before.dynamic().await?;
+            if dynamic["pause"] != true {
+                before.patch(&pause(&dynamic, &self.statuses(new.scope()).await)).await?;
             }
             before.wake_all(&cx.config).await;
             self.until("been paused on all members", || async {
@@ -135,8 +139,10 @@ impl Takeover<'_> {
                 sent.with_context(|| "could not write Patroni's dynamic configuration")?;
             }
         }
-        // A paused Patroni does not start it, for example after a reboot.
-        if ctl::state(daemon.node).await? == ServerState::Stopped {
+        // A paused Patroni does not start it, for example after a reboot. After a failover, it must not start as a primary.
+        if ctl::state(daemon.node).await? == ServerState::Stopped
+            && self.statuses(daemon.scope()).await.iter().all(|status| status.pause)
+        {
             daemon.restart().await?;
         }
         self.until("joined the old scope", || async {
@@ -160,7 +166,7 @@ impl Takeover<'_> {
             if !wait.again().await {
                 let message = format!("Patroni of node {} has not {what}", self.new.node.name);
                 return Err(StepError::new(Code::PatroniTakeoverFailed, message)
-                    .with_detail("The cluster may be paused, without automatic failover, until the finish is complete.")
+                    .with_detail("The cluster may be paused until the finish is complete.")
                     .with_hint("Fix the cause in Patroni's log, then retry."));
             }
         }
@@ -180,13 +186,32 @@ impl Takeover<'_> {
     }
 }
 
-fn cached(node: &Node) -> Value {
+/// The patch that pauses the cluster. A leader whose members have left its scope would commit without them, but in strict
+/// mode it waits for any WAL receiver. That is safe only if all of them are members.
+fn pause(dynamic: &Value, members: &[Status]) -> Value {
+    let mut patch = json!({"pause": true, OWN_PAUSE: true});
+    let receivers: usize = members.iter().map(|member| member.replication.len()).sum();
+    if is_on(dynamic, "synchronous_mode")
+        && !is_on(dynamic, STRICT)
+        && (1..members.len()).contains(&receivers)
+    {
+        patch[STRICT] = json!(true);
+        patch[SAVED_STRICT] = json!([dynamic[STRICT]]);
+    }
+    patch
+}
+
+pub(super) fn undo_strict_mode(dynamic: &Value) -> Option<Value> {
+    Some(json!({STRICT: dynamic[SAVED_STRICT].get(0)?, SAVED_STRICT: null}))
+}
+
+pub(super) fn cached(node: &Node) -> Value {
     let bytes = std::fs::read(Path::new(&node.data_dir).join(DYNAMIC_CONFIG_CACHE)).unwrap_or_default();
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 impl Daemon<'_> {
-    fn takeover(&self) -> Result<&TakeoverConfig> {
+    pub(super) fn takeover(&self) -> Result<&TakeoverConfig> {
         self.own.takeover.as_ref().ok_or_else(|| {
             let message = format!("agent.toml has no [patroni.takeover] for cluster {}", self.scope());
             StepError::new(Code::PatroniCommandMissing, message)
@@ -194,10 +219,10 @@ impl Daemon<'_> {
         })
     }
 
-    /// Whether the member's file has Patroni publish it in Consul's DNS. A file that cannot be read may do so.
+    /// Whether Patroni may publish the member in Consul's DNS. Its environment can set what the file leaves open.
     pub fn registers_service(&self) -> bool {
         let file = self.text().ok().and_then(|text| document(&text, "").ok());
-        file.is_none_or(|file| ![Value::Null, json!(false)].contains(&file["consul"]["register_service"]))
+        file.is_none_or(|file| !file["consul"].is_null() && file["consul"]["register_service"] != false)
     }
 
     /// Whether a virtual address follows the leader of the scope that this member takes over.
@@ -270,8 +295,12 @@ impl Daemon<'_> {
 
     /// Ends the pause of a takeover, if there is one.
     pub async fn resume_after_takeover(&self) -> Result<()> {
-        if self.dynamic().await?[OWN_PAUSE] == true {
-            self.patch(&json!({"pause": null, OWN_PAUSE: null})).await?;
+        let dynamic = self.dynamic().await?;
+        if dynamic[OWN_PAUSE] == true {
+            let mut patch = undo_strict_mode(&dynamic).unwrap_or_default();
+            patch["pause"] = Value::Null;
+            patch[OWN_PAUSE] = Value::Null;
+            self.patch(&patch).await?;
         }
         Ok(())
     }

@@ -156,6 +156,11 @@ impl Hosts {
         ip(&["link", "set", &self.machine(name).cable(&self.bridge), "down"])
     }
 
+    /// Plugs it in again.
+    pub fn reconnect(&self, name: &str) -> Result<()> {
+        ip(&["link", "set", &self.machine(name).cable(&self.bridge), "up"])
+    }
+
     /// Cuts the host's power.
     pub fn power_off(&mut self, name: &str) -> Result<()> {
         self.machines.iter_mut().find(|machine| machine.name == name).context("no such host")?.power_off()

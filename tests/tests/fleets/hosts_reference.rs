@@ -138,7 +138,7 @@ impl Journey<'_> {
     }
 
     /// The host fails while the cluster is paused, and its members are in two scopes.
-    async fn lost_leader(self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+    async fn lost_leader(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
         let fleet = self.fleet;
         // Clients use the first host's HAProxy.
         self.command(&format!("ssh db3 {OLD} failover --force --candidate db2"), 15).await?;
@@ -146,33 +146,39 @@ impl Journey<'_> {
         self.without_failures(switchover, 18).await?;
         ensure!(self.member(NEW, "Leader")? == "db2");
         let failure = async {
+            let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
             eventually("a member in the old scope", STAGE_TIMEOUT, async || {
-                let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
                 moved("db1").or_else(|_| moved("db3")).map(Some)
             })
             .await?;
             fleet.hosts.cut_off("db2")?;
             let since = Instant::now();
-            let status = eventually("the status to name the remedy", STAGE_TIMEOUT, async || {
-                let status = fleet.run("pgleap status shop").await?;
-                ensure!(
-                    status.contains("pgleap abandon") && status.contains("without automatic failover"),
-                    "{status}"
-                );
-                Ok(Some(status))
+            eventually("a write without the operator", STAGE_TIMEOUT, async || {
+                let write = async {
+                    connect(&fleet.config(false)).await?.batch_execute("SELECT txid_current()").await?;
+                    Ok(Some(()))
+                };
+                tokio::time::timeout(PROBE_INTERVAL * 10, write).await?
             })
             .await?;
-            println!("after {:.0?}: {status}", since.elapsed());
-            self.command("pgleap abandon shop db2 --yes", 18).await
+            println!("writes resumed after {:.0?}", since.elapsed());
+            let status = fleet.run("pgleap status shop").await?;
+            ensure!(status.contains("pgleap abandon"), "{status}");
+            let resumed = jiff::Timestamp::now().as_second();
+            fleet.hosts.reconnect("db2")?;
+            let log =
+                format!("journalctl -u pgleap-agent --until @{resumed} | grep -F 'lost the leader lock'");
+            eventually("evidence that the former primary had stopped", STAGE_TIMEOUT / 5, async || {
+                fleet.hosts.machine("db2").ssh(&log).map(Some)
+            })
+            .await
         };
         let (printed, failure) =
             tokio::join!(tokio::time::timeout(STAGE_TIMEOUT, fleet.run(finish)), failure);
         println!("{printed:?}");
         failure?;
         self.command("pgleap watch shop --until-idle && pgleap status shop | grep finished", 18).await?;
-        self.fail_over(OLD, 18).await?;
-        let record = self.load.stop().await?;
-        ledger::verify(&record, |_| fleet.config(false)).await?.require("the new cluster")
+        Ok(())
     }
 
     async fn borrow(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
@@ -252,7 +258,7 @@ impl Journey<'_> {
             Vec::from_iter(lines.filter_map(|line| line.split('#').next())).as_slice().try_into()?;
         let (fleet, before) = (self.fleet, self.configuration()?);
         match self.way {
-            Way::LostLeader => return self.lost_leader(commands).await,
+            Way::LostLeader => self.lost_leader(commands).await?,
             Way::SideBySide => self.side_by_side(commands).await?,
             Way::VirtualAddress => self.virtual_address(commands).await?,
             Way::Borrow => self.borrow(commands).await?,

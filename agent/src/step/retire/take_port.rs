@@ -7,6 +7,7 @@ use pgleap_host::patroni::Daemon;
 use pgleap_host::pg::ctl;
 use pgleap_host::pg::{auto_conf, settings, standby};
 use pgleap_host::pooler::restart::Neighbors;
+use pgleap_host::state::records;
 use pgleap_host::upgrade::{config_file, old_layout, one_server};
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
@@ -88,6 +89,7 @@ impl TakePortStep {
             // An interrupted attempt may have left them paused.
             poolers.point(node).await?;
             daemon.resume_after_takeover().await?;
+            records::remove::<TakePort>(&cx.config.state_dir, &cx.operation, &node.name)?;
             daemon.wake_all(&cx.config).await;
             old_layout::adopt(cx, node, old, false).await?;
             daemon.change_port(moved.port).await?;

@@ -5,6 +5,7 @@ use pgleap_host::patroni::Daemon;
 use pgleap_host::pg::{data_dir, standby};
 use pgleap_host::pooler::member::FALL_TIME;
 use pgleap_host::pooler::restart::Neighbors;
+use pgleap_host::state::records;
 use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::{Output, TakePort};
@@ -51,6 +52,9 @@ impl Step for TakeRestPortStep {
             Patroni { scope: new.scope().to_owned(), ..required(&member.patroni, "patroni")?.clone() };
         let (moved, poolers) =
             (Daemon::of(&cx.config, node, &address)?, Neighbors { cx, poolers: &self.0.poolers, node });
+        if !self.0.old_members.is_empty() {
+            records::save(&cx.config.state_dir, &cx.operation, &node.name, &self.0)?;
+        }
         let is_primary = !sql::in_recovery(&sql::connect_any(node).await?).await?;
         if !moved.is_running().await.unwrap_or(false) {
             // Writers arrive as soon as the port has changed hands.
