@@ -54,7 +54,7 @@ async fn compare(
             Some(What::Rows(params)) => {
                 let progress = compare.progress(params)?;
                 let has_all_tables = progress.scope().tables.is_empty();
-                let mut output = compare.rows(params, progress).await?;
+                let mut output = Box::pin(Resync { compare, params }.validate(progress)).await?;
                 let record = records::load::<KeepTraffic>(
                     &host.config.state_dir,
                     operation,

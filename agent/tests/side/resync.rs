@@ -183,7 +183,10 @@ fn validation_awaits_a_resynchronization_and_still_finds_other_differences() {
     scenario("resync::validation_awaits_a_resynchronization_and_still_finds_other_differences", async || {
         let pair = pair().await;
         for table in ["m", "n"] {
-            pair.old.sql("app", &format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"));
+            pair.old.sql(
+                "app",
+                &format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)"),
+            );
         }
         arrived(&pair, Side::Old, "the tables");
         run_locally(&pair, Side::New, "DELETE FROM m; DELETE FROM n");
@@ -192,7 +195,10 @@ fn validation_awaits_a_resynchronization_and_still_finds_other_differences() {
             let tables = vec!["m".into(), "n".into()];
             resync.validate(resync.compare.progress(&Validate { tables, ..Validate::default() })?).await
         });
-        assert_eq!(Vec::from_iter(output.await.unwrap().differing.iter().map(|one| &one.table)), ["public.n"]);
+        assert_eq!(
+            Vec::from_iter(output.await.unwrap().differing.iter().map(|one| &one.table)),
+            ["public.n"]
+        );
     });
 }
 

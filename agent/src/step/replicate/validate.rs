@@ -62,7 +62,7 @@ impl Step for ValidateStep {
             // An interrupted comparison is never resumed, because rows may have been repaired since.
             let progress = Progress::begin(state_dir, operation, Scope::default());
             tokio::select! {
-                output = compare.rows(&self.params, progress) => break output?,
+                output = Box::pin(resync.validate(progress)) => break output?,
                 opened = resync.until_gap() => opened?,
             }
         };
