@@ -76,8 +76,11 @@ pub const ROUTINES: [Script; 7] = [
     ),
 ];
 
+/// The checks refuse this migration until the conversion begins.
+pub const ROW_SECURITY: &str = "row security";
+
 /// What deployments do.
-pub const MIGRATIONS: [Script; 8] = [
+pub const MIGRATIONS: [Script; 11] = [
     (
         "constraint",
         &[
@@ -120,6 +123,31 @@ pub const MIGRATIONS: [Script; 8] = [
         &[
             "CREATE FUNCTION swarm.f_#() RETURNS int LANGUAGE sql AS 'SELECT #'",
             "CREATE VIEW swarm.v_# AS SELECT swarm.f_#(); GRANT SELECT ON swarm.v_# TO reader",
+        ],
+    ),
+    (
+        ROW_SECURITY,
+        &[
+            "CREATE TABLE swarm.secure_# (id serial PRIMARY KEY, n int); CREATE POLICY own ON swarm.secure_# USING (n > 0)",
+            "ALTER TABLE swarm.secure_# ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+            "INSERT INTO swarm.secure_# (n) VALUES (1), (2); UPDATE swarm.secure_# SET n = n + #",
+        ],
+    ),
+    (
+        "unqualified names",
+        &[
+            "SET LOCAL search_path = swarm; CREATE FUNCTION one_#() RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 1';
+             CREATE FUNCTION fits_#(n int) RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RETURN n >= one_#(); END';
+             CREATE TABLE checked_# (id serial PRIMARY KEY CHECK (fits_#(id)))",
+            "SET LOCAL search_path = swarm; INSERT INTO checked_# DEFAULT VALUES",
+        ],
+    ),
+    (
+        "domain",
+        &[
+            "CREATE DOMAIN swarm.amount_# AS int; CREATE TABLE swarm.priced_# (id int PRIMARY KEY, n swarm.amount_#)",
+            "INSERT INTO swarm.priced_# VALUES (1, -1); ALTER DOMAIN swarm.amount_# ADD CHECK (VALUE > 0) NOT VALID",
+            "UPDATE swarm.priced_# SET id = 2",
         ],
     ),
 ];

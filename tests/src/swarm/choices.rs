@@ -11,7 +11,7 @@ use crate::scenario::Options;
 use crate::switching;
 
 const VERSIONS: [(&str, &str); 6] =
-    [("15", "18"), ("15", "18"), ("13", "17"), ("14", "18"), ("16", "18"), ("17", "18")];
+    [("15", "18"), ("15", "18"), ("13", "17"), ("14", "18"), ("16", "18"), ("17-older", "18")];
 
 /// The choices of one seed.
 #[derive(Debug, Clone)]

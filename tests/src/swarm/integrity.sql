@@ -22,5 +22,12 @@ SELECT string_agg(what, '; ') FROM (
   SELECT 'trigger ' || tgname FROM pg_trigger
   WHERE tgisinternal AND (tgenabled <> 'O' OR tgconstraint NOT IN (SELECT oid FROM pg_constraint))
   UNION ALL
+  SELECT 'path of ' || proname FROM pg_proc WHERE proconfig::text ~ 'pgleap'
+  UNION ALL
+  SELECT 'constraint ' || conname FROM pg_constraint
+  WHERE conname ~ '^amount_' AND pg_get_constraintdef(oid) <> 'CHECK ((VALUE > 0)) NOT VALID'
+  UNION ALL
+  SELECT 'row security of ' || relname FROM pg_class WHERE relname ~ '^secure_' AND relrowsecurity <> relforcerowsecurity
+  UNION ALL
   SELECT 'label ' || label FROM pg_seclabel
 ) AS found(what)

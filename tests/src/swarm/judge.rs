@@ -65,7 +65,8 @@ fn lines(dump: &str) -> Vec<String> {
             ]
             .iter()
             .any(|start| line.starts_with(start));
-        if is_own || is_noise {
+        // The subscriber relaxes this constraint. `integrity.sql` checks it afterwards.
+        if is_own || is_noise || line.trim_start().starts_with("ADD CONSTRAINT \"amount_") {
             continue;
         }
         // From 16 on, memberships have options, and views do not qualify the columns of their only table.

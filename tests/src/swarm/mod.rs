@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::PlanReply;
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 use self::application::Application;
@@ -36,6 +36,8 @@ struct Run {
     writer: Side,
     /// Whether a fault has taken the clients' server away.
     may_disconnect: bool,
+    /// Whether the phase `convert` has begun.
+    is_converting: bool,
     deployments: u32,
 }
 
@@ -71,6 +73,7 @@ impl Run {
             rng,
             writer: Side::Old,
             may_disconnect: false,
+            is_converting: false,
             deployments: 0,
         })
     }
@@ -131,6 +134,7 @@ impl Run {
             let at = held().context("no step is held")?;
             let hold = holds.remove(at);
             self.say(&hold.name);
+            self.is_converting |= hold.name.contains("@convert.");
             if hold.name.contains("@replicate.") && self.choices.faults.contains(&Fault::BlockApply) {
                 self.inject(Fault::BlockApply).await?;
             }
@@ -158,7 +162,8 @@ impl Run {
                 .execute(&name, "CREATE TABLE t (id serial PRIMARY KEY); INSERT INTO t DEFAULT VALUES")
                 .await?;
         }
-        if let Some(migration) = self.choices.migrations.choose(&mut self.rng) {
+        let is_allowed = |name: &&&str| **name != application::ROW_SECURITY || self.is_converting;
+        if let Some(migration) = self.choices.migrations.iter().filter(is_allowed).choose(&mut self.rng) {
             self.say(migration);
             self.application.migrate(migration).await?;
         }
