@@ -76,8 +76,8 @@ pub const ROUTINES: [Script; 7] = [
     ),
 ];
 
-/// The checks refuse this migration until the conversion begins.
-pub const ROW_SECURITY: &str = "row security";
+/// The checks refuse these migrations until the conversion begins.
+pub const REFUSED_EARLY: [&str; 2] = ["row security", "unqualified names"];
 
 /// What deployments do.
 pub const MIGRATIONS: [Script; 11] = [
@@ -126,7 +126,7 @@ pub const MIGRATIONS: [Script; 11] = [
         ],
     ),
     (
-        ROW_SECURITY,
+        "row security",
         &[
             "CREATE TABLE swarm.secure_# (id serial PRIMARY KEY, n int); CREATE POLICY own ON swarm.secure_# USING (n > 0)",
             "ALTER TABLE swarm.secure_# ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",

@@ -162,7 +162,7 @@ impl Run {
                 .execute(&name, "CREATE TABLE t (id serial PRIMARY KEY); INSERT INTO t DEFAULT VALUES")
                 .await?;
         }
-        let is_allowed = |name: &&&str| **name != application::ROW_SECURITY || self.is_converting;
+        let is_allowed = |name: &&&str| !application::REFUSED_EARLY.contains(name) || self.is_converting;
         if let Some(migration) = self.choices.migrations.iter().filter(is_allowed).choose(&mut self.rng) {
             self.say(migration);
             self.application.migrate(migration).await?;
