@@ -91,10 +91,9 @@ impl Takeover<'_> {
 
     /// The new members that respond in this scope.
     async fn statuses(&self, scope: &str) -> Vec<Status> {
-        let status = async |member| rest(&self.cx.config, member).ok()?.get::<Status>("/patroni").await.ok();
-        let all = join_all(self.members.iter().map(status)).await.into_iter().flatten();
-        let is_old = |status: &Status| ![0, self.new.node.major].contains(&(status.server_version / 10_000));
-        all.filter(|status| status.patroni.scope == scope && !is_old(status)).collect()
+        let all =
+            join_all(self.members.iter().map(|at| new_member(&self.cx.config, self.new.node, at))).await;
+        all.into_iter().flatten().filter(|status| status.patroni.scope == scope).collect()
     }
 
     /// Stops the new service, and writes the file of the old one.
@@ -139,13 +138,17 @@ impl Takeover<'_> {
                 sent.with_context(|| "could not write Patroni's dynamic configuration")?;
             }
         }
-        // A paused Patroni does not start it, for example after a reboot. After a failover, it must not start as a primary.
-        if ctl::state(daemon.node).await? == ServerState::Stopped
-            && self.statuses(daemon.scope()).await.iter().all(|status| status.pause)
-        {
-            daemon.restart().await?;
-        }
         self.until("joined the old scope", || async {
+            // A paused Patroni does not start it, for example after a reboot. After a failover, it must not start as a primary.
+            if ctl::state(daemon.node).await == Ok(ServerState::Stopped)
+                && self.statuses(daemon.scope()).await.iter().all(|status| status.pause)
+                && !daemon
+                    .dynamic()
+                    .await
+                    .is_ok_and(|dynamic| dynamic.is_object() && dynamic["pause"] != true)
+            {
+                let _ = daemon.restart().await;
+            }
             let _ = daemon.wake().await;
             let status: Status = daemon.rest().get("/patroni").await.unwrap_or_default();
             let own = daemon
@@ -184,6 +187,12 @@ impl Takeover<'_> {
                 .with_hint("If it still has a leader, stop that member, wait for its ttl, then retry.")
         })
     }
+}
+
+/// The status at this address, unless an old member responds there.
+pub(super) async fn new_member(config: &AgentConfig, node: &Node, at: &Patroni) -> Option<Status> {
+    let status: Status = rest(config, at).ok()?.get("/patroni").await.ok()?;
+    [0, node.major].contains(&(status.server_version / 10_000)).then_some(status)
 }
 
 /// The patch that pauses the cluster. A leader whose members have left its scope would commit without them, but in strict

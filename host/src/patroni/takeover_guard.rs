@@ -16,9 +16,9 @@ use pgleap_system::program::Program;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
+use super::Daemon;
 use super::membership::{is_on, is_primary, required_standbys};
-use super::takeover::{OWN_PAUSE, cached, undo_strict_mode};
-use super::{Daemon, rest};
+use super::takeover::{OWN_PAUSE, cached, new_member, undo_strict_mode};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::standby;
 use crate::state::events;
@@ -61,11 +61,21 @@ enum Leadership {
     Lost,
 }
 
+/// What the primary's own Patroni reports.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Lock {
+    Held,
+    NotHeld,
+    /// It is moving, so no load balancer chooses it.
+    NoResponse,
+}
+
 /// As in Patroni's failsafe mode, a primary that reaches all other members does not need the DCS.
-fn leadership(holds_lock: bool, others: &[Option<Status>]) -> Leadership {
-    if others.iter().flatten().any(|other| is_primary(other) && !other.pause) {
+fn leadership(lock: Lock, others: &[Option<Status>]) -> Leadership {
+    let paused = others.iter().flatten().filter(|other| other.pause).count();
+    if others.iter().flatten().any(|other| is_primary(other) && other.state == "running" && !other.pause) {
         Leadership::Lost
-    } else if holds_lock || others.iter().all(|other| other.as_ref().is_some_and(|other| other.pause)) {
+    } else if lock == Lock::Held || paused == others.len() || lock == Lock::NoResponse && paused > 0 {
         Leadership::Confirmed
     } else {
         Leadership::Unknown
@@ -104,27 +114,33 @@ impl Task for Guard {
         let config = self.scope.config.clone();
         // In either scope, the member responds at the address of the old one.
         let member = Daemon::of(&config, &node, required(&old.patroni, "patroni")?)?;
-        let status = async |at: &Patroni| {
-            timeout(REST_TIMEOUT, rest(&config, at).ok()?.get::<Status>("/patroni")).await.ok()?.ok()
-        };
+        let status = async |at: &Patroni| timeout(REST_TIMEOUT, new_member(&config, &node, at)).await.ok()?;
         let others = Vec::from_iter(old_members.iter().filter(|other| **other != member.patroni));
-        let others = join_all(others.into_iter().map(status));
+        let (own, others, view) = tokio::join!(
+            status(&member.patroni),
+            join_all(others.into_iter().map(status)),
+            timeout(REST_TIMEOUT, member.observe())
+        );
         if standby::is_configured(node.data_dir.as_ref()) {
-            let (own, others) = tokio::join!(status(&member.patroni), others);
             let is_safe = own.is_some_and(|own| own.patroni.scope == member.scope())
                 && is_election_safe(&dynamic, member.scope(), &others);
             return self.guard_standby(&member, is_safe).await;
         }
-        let (view, others) = tokio::join!(timeout(REST_TIMEOUT, member.observe()), others);
-        let holds_lock = matches!(view, Ok(Ok(Some(view))) if view.member.role == "leader");
-        let leadership = leadership(holds_lock, &others);
+        let lock = match view {
+            Ok(Ok(Some(view))) if view.member.role == "leader" => Lock::Held,
+            _ if own.is_none() => Lock::NoResponse,
+            _ => Lock::NotHeld,
+        };
+        let leadership = leadership(lock, &others);
         if self.unconfirmed.update(leadership != Leadership::Confirmed) >= LEASE
             || leadership == Leadership::Lost
         {
             // A fast shutdown would wait for the standbys.
             ctl::manager(&Node { patroni: None, ..node.clone() }).stop(StopMode::Immediate).await?;
             self.record("stopped its server, which has lost the leader lock while Patroni is paused");
-        } else if holds_lock && let Some(patch) = undo_strict_mode(&dynamic) {
+        } else if lock == Lock::Held
+            && let Some(patch) = undo_strict_mode(&dynamic)
+        {
             let standbys = "SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')";
             let standbys = timeout(REST_TIMEOUT, async {
                 sql::connect_any(&node).await.ok()?.execute(standbys, &[]).await.ok()
@@ -199,14 +215,16 @@ mod tests {
     #[test]
     fn primary_needs_its_lock_or_all_members() {
         let paused = || member("replica", "old", true);
-        for (holds_lock, others, expected) in [
-            (true, [None, None], Leadership::Confirmed),
-            (false, [paused(), paused()], Leadership::Confirmed),
-            (false, [paused(), None], Leadership::Unknown),
-            (false, [paused(), member("replica", "old", false)], Leadership::Unknown),
-            (true, [None, member("primary", "old", false)], Leadership::Lost),
+        for (lock, others, expected) in [
+            (Lock::NoResponse, [paused(), None], Leadership::Confirmed),
+            (Lock::NoResponse, [None, None], Leadership::Unknown),
+            (Lock::Held, [None, None], Leadership::Confirmed),
+            (Lock::NotHeld, [paused(), paused()], Leadership::Confirmed),
+            (Lock::NotHeld, [paused(), None], Leadership::Unknown),
+            (Lock::NotHeld, [paused(), member("replica", "old", false)], Leadership::Unknown),
+            (Lock::Held, [None, member("primary", "old", false)], Leadership::Lost),
         ] {
-            assert_eq!(leadership(holds_lock, &others), expected, "{holds_lock}: {others:?}");
+            assert_eq!(leadership(lock, &others), expected, "{lock:?}: {others:?}");
         }
     }
 
