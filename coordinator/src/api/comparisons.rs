@@ -34,8 +34,6 @@ const MAX_RECHECKS: u32 = 2;
 const DESCRIPTION_BYTES: usize = 150;
 /// How long the status shows the result of a schema comparison.
 pub(super) const SCHEMA_TTL: Duration = Duration::from_secs(3600);
-/// How long it shows a result with blockers. It cannot tell when their cause is gone.
-const SCHEMA_BLOCKER_TTL: Duration = Duration::from_secs(30);
 
 impl Api {
     /// Compares the schemas, and saves the blockers for the status. `rechecks` says whether a result needs confirmation.
@@ -76,17 +74,12 @@ impl Api {
     /// The status starts no comparison itself: that locks the tables of views, and could deadlock with a migration
     /// whenever a dashboard is open.
     pub(super) fn cached_schema_blockers(&self, operation: &Operation) -> Vec<Blocker> {
-        self.cached_comparison(operation).unwrap_or_default().0
+        self.schemas.get(&schema_key(operation)).unwrap_or_default()
     }
 
     /// The age of [`Api::cached_schema_blockers`]. None: there is no recent comparison.
     pub(super) fn schema_comparison_age(&self, operation: &Operation) -> Option<Duration> {
-        self.cached_comparison(operation).map(|(_, age)| age)
-    }
-
-    fn cached_comparison(&self, operation: &Operation) -> Option<(Vec<Blocker>, Duration)> {
-        let key = schema_key(operation);
-        self.schemas.get(&key).zip(self.schemas.age(&key)).filter(|(blockers, age)| is_shown(blockers, *age))
+        self.schemas.age(&schema_key(operation))
     }
 
     /// Compares the schemas, unless all differences are accepted.
@@ -198,10 +191,6 @@ impl Api {
     }
 }
 
-fn is_shown(blockers: &[Blocker], age: Duration) -> bool {
-    blockers.is_empty() || age < SCHEMA_BLOCKER_TTL
-}
-
 /// A result applies only until the next switchover, which swaps publisher and subscriber.
 fn schema_key(operation: &Operation) -> String {
     format!("{} {}", operation.id, operation.traffic.count)
@@ -301,12 +290,6 @@ mod tests {
 
     use super::super::blockers::tests::summary;
     use super::*;
-
-    #[test]
-    fn schema_blockers_leave_the_status_within_a_minute() {
-        let (blockers, minute) = ([Blocker::default()], Duration::from_secs(60));
-        assert!(is_shown(&blockers, Duration::ZERO) && !is_shown(&blockers, minute) && is_shown(&[], minute));
-    }
 
     fn difference(class: Class, database: &str, name: &str) -> Difference {
         let object = ObjectName { database: database.into(), kind: "table".into(), name: name.into() };

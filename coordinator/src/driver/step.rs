@@ -332,7 +332,7 @@ impl StepTask {
             String::new()
         };
         let detail = if self.step.finish == pgleap_core::plan::Finish::TakeService {
-            "Until the agent responds or its host is abandoned, Patroni may stay paused. If the cluster has no leader after three minutes, abandon the host."
+            "Until the agent responds or its host is abandoned, Patroni may stay paused. If the cluster has no leader after three minutes, make sure that the host stays down, and abandon it."
         } else {
             "The operation resumes automatically when the agent responds."
         };
