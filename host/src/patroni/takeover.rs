@@ -109,11 +109,28 @@ impl Takeover<'_> {
             }
             let dynamic = before.dynamic().await?;
             if dynamic["pause"] != true {
-                before.patch(&pause(&dynamic, &self.statuses(new.scope()).await)).await?;
+                let cluster: Cluster = before
+                    .rest()
+                    .get("/cluster")
+                    .await
+                    .with_context(|| "could not list Patroni's members")?;
+                let leader =
+                    self.statuses(new.scope()).await.into_iter().find(is_primary).ok_or_else(|| {
+                        StepError::new(
+                            Code::PatroniTakeoverFailed,
+                            "the leader of the new cluster does not respond",
+                        )
+                        .with_hint("Retry when the cluster has a leader.")
+                    })?;
+                for name in strict_mode_obstacles(&dynamic, &leader, &cluster) {
+                    cx.report
+                        .log("pgleap", format!("not setting {STRICT}, because \"{name}\" is not a member"));
+                }
+                before.patch(&pause(&dynamic, &leader, &cluster)).await?;
             }
             before.wake_all(&cx.config).await;
             self.until("been paused on all members", || async {
-                cached(new.node)["pause"] == true
+                cached(new.node).is_ok_and(|dynamic| dynamic["pause"] == true)
                     && self.statuses(new.scope()).await.iter().all(|status| status.pause)
             })
             .await?;
@@ -132,35 +149,45 @@ impl Takeover<'_> {
         self.until("started in the old service", || async { daemon.is_running().await.unwrap_or(false) })
             .await?;
         if !daemon.dynamic().await.is_ok_and(|dynamic| dynamic.is_object()) {
-            let sent = daemon.rest().change(PUT, "/config", &cached(daemon.node)).await;
+            let sent = daemon.rest().change(PUT, "/config", &cached(daemon.node)?).await;
             // Patroni 3.0 cannot create the key on request. Its leader does that, from the cache.
             if !daemon.rest().get::<Status>("/patroni").await.is_ok_and(|status| status.pause) {
                 sent.with_context(|| "could not write Patroni's dynamic configuration")?;
             }
         }
-        self.until("joined the old scope", || async {
-            // A paused Patroni does not start it, for example after a reboot. After a failover, it must not start as a primary.
-            if ctl::state(daemon.node).await == Ok(ServerState::Stopped)
-                && self.statuses(daemon.scope()).await.iter().all(|status| status.pause)
-                && !daemon
-                    .dynamic()
+        let joined = self
+            .until("joined the old scope", || async {
+                // A paused Patroni does not start it, for example after a reboot. After a failover, it must not start as a primary.
+                if ctl::state(daemon.node).await == Ok(ServerState::Stopped)
+                    && self.statuses(daemon.scope()).await.iter().all(|status| status.pause)
+                    && !daemon
+                        .dynamic()
+                        .await
+                        .is_ok_and(|dynamic| dynamic.is_object() && dynamic["pause"] != true)
+                {
+                    let _ = daemon.restart().await;
+                }
+                let _ = daemon.wake().await;
+                let status: Status = daemon.rest().get("/patroni").await.unwrap_or_default();
+                let own = daemon
+                    .observe()
                     .await
-                    .is_ok_and(|dynamic| dynamic.is_object() && dynamic["pause"] != true)
-            {
-                let _ = daemon.restart().await;
-            }
-            let _ = daemon.wake().await;
-            let status: Status = daemon.rest().get("/patroni").await.unwrap_or_default();
-            let own = daemon
-                .observe()
-                .await
-                .ok()
-                .flatten()
-                .filter(|view| view.config || !is_primary(&status))
-                .map(|view| view.member);
-            status.state == "running" && own.is_some_and(|own| (own.role == "leader") == is_primary(&status))
-        })
-        .await
+                    .ok()
+                    .flatten()
+                    .filter(|view| view.config || !is_primary(&status))
+                    .map(|view| view.member);
+                status.state == "running"
+                    && own.is_some_and(|own| (own.role == "leader") == is_primary(&status))
+            })
+            .await;
+        if joined.is_err() && ctl::state(daemon.node).await == Ok(ServerState::Stopped) {
+            return joined.map_err(|error| {
+                error.with_hint(
+                    "Patroni has not started the server. Fix the cause in the logs of both, then retry.",
+                )
+            });
+        }
+        joined
     }
 
     async fn until<F: Future<Output = bool>>(&self, what: &str, is_done: impl Fn() -> F) -> Result<()> {
@@ -195,14 +222,32 @@ pub(super) async fn new_member(config: &AgentConfig, node: &Node, at: &Patroni) 
     [0, node.major].contains(&(status.server_version / 10_000)).then_some(status)
 }
 
-/// The patch that pauses the cluster. A leader whose members have left its scope would commit without them, but in strict
-/// mode it waits for any WAL receiver. That is safe only if all of them are members.
-fn pause(dynamic: &Value, members: &[Status]) -> Value {
+/// A leader whose members have left its scope would commit without them, unless it is in strict mode.
+fn needs_strict_mode(dynamic: &Value) -> bool {
+    is_on(dynamic, "synchronous_mode") && !is_on(dynamic, STRICT)
+}
+
+/// The leader's WAL receivers that are not members. In strict mode, commits could wait for one of them instead of a member.
+pub fn strict_mode_obstacles(dynamic: &Value, member: &Status, cluster: &Cluster) -> Vec<String> {
+    if !needs_strict_mode(dynamic) || !is_primary(member) {
+        return Vec::new();
+    }
+    let names =
+        member.replication.iter().map(|sender| sender["application_name"].as_str().unwrap_or_default());
+    // Those of pgleap end before the takeover.
+    let names = names.filter(|name| name.split('_').next() != Some("pgleap"));
+    names
+        .filter(|name| cluster.members.iter().all(|member| member.name != *name))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// The patch that pauses the cluster.
+fn pause(dynamic: &Value, leader: &Status, cluster: &Cluster) -> Value {
     let mut patch = json!({"pause": true, OWN_PAUSE: true});
-    let receivers: usize = members.iter().map(|member| member.replication.len()).sum();
-    if is_on(dynamic, "synchronous_mode")
-        && !is_on(dynamic, STRICT)
-        && (1..members.len()).contains(&receivers)
+    if needs_strict_mode(dynamic)
+        && !leader.replication.is_empty()
+        && strict_mode_obstacles(dynamic, leader, cluster).is_empty()
     {
         patch[STRICT] = json!(true);
         patch[SAVED_STRICT] = json!([dynamic[STRICT]]);
@@ -214,9 +259,10 @@ pub(super) fn undo_strict_mode(dynamic: &Value) -> Option<Value> {
     Some(json!({STRICT: dynamic[SAVED_STRICT].get(0)?, SAVED_STRICT: null}))
 }
 
-pub(super) fn cached(node: &Node) -> Value {
-    let bytes = std::fs::read(Path::new(&node.data_dir).join(DYNAMIC_CONFIG_CACHE)).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+pub(super) fn cached(node: &Node) -> Result<Value> {
+    let file = Path::new(&node.data_dir).join(DYNAMIC_CONFIG_CACHE);
+    let context = || format!("could not read file \"{}\"", file.display());
+    serde_json::from_slice(&std::fs::read(&file).with_context(context)?).with_context(context)
 }
 
 impl Daemon<'_> {
@@ -226,6 +272,11 @@ impl Daemon<'_> {
             StepError::new(Code::PatroniCommandMissing, message)
                 .with_hint("Add it, restart the agent, then retry.")
         })
+    }
+
+    /// Whether the member will take over the service of an old one.
+    pub fn takes_over(&self) -> bool {
+        self.own.takeover.is_some()
     }
 
     /// Whether Patroni may publish the member in Consul's DNS. Its environment can set what the file leaves open.
@@ -312,5 +363,34 @@ impl Daemon<'_> {
             self.patch(&patch).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgleap_common::patroni::Member;
+
+    use super::*;
+
+    #[test]
+    fn strict_mode_is_set_only_if_all_receivers_are_members() {
+        let members = ["a", "b", "c"].map(|name| Member { name: name.into(), ..Member::default() });
+        let cluster = Cluster { members: members.into(), ..Cluster::default() };
+        let synchronous = json!({"synchronous_mode": "quorum", STRICT: "off"});
+        for (dynamic, receivers, obstacles, is_set) in [
+            (&synchronous, "b c pgleap_1a2b3c_reverse", "", true),
+            (&synchronous, "b barman", "barman", false),
+            (&synchronous, "", "", false),
+            (&json!({"synchronous_mode": true, STRICT: true}), "b barman", "", false),
+            (&json!({}), "b barman", "", false),
+        ] {
+            let replication =
+                receivers.split_whitespace().map(|name| json!({"application_name": name})).collect();
+            let leader = Status { role: "primary".into(), replication, ..Status::default() };
+            assert_eq!(strict_mode_obstacles(dynamic, &leader, &cluster).join(" "), obstacles);
+            let patch = pause(dynamic, &leader, &cluster);
+            assert_eq!(patch[STRICT] == true, is_set, "{dynamic}: {receivers}");
+            assert_eq!(undo_strict_mode(&patch), is_set.then(|| json!({STRICT: "off", SAVED_STRICT: null})));
+        }
     }
 }

@@ -103,11 +103,9 @@ impl Task for Guard {
         let Some(TakePort { node: Some(node), old: Some(old), old_members, .. }) = self.scope.load()? else {
             return Ok(());
         };
-        let dynamic = cached(&node);
-        if dynamic[OWN_PAUSE] != true
-            || dynamic["pause"] != true
-            || ctl::state(&node).await? == ServerState::Stopped
-        {
+        let dynamic =
+            if ctl::state(&node).await? == ServerState::Stopped { Value::Null } else { cached(&node)? };
+        if dynamic[OWN_PAUSE] != true || dynamic["pause"] != true {
             *self = Guard::new(self.scope.clone());
             return Ok(());
         }

@@ -145,12 +145,29 @@ impl Journey<'_> {
         self.command(prepare, 15).await?;
         self.without_failures(switchover, 18).await?;
         ensure!(self.member(NEW, "Leader")? == "db2");
+        let leader = fleet.hosts.machine("db2");
+        leader.ssh(
+            "systemd-run -u receiver --uid postgres -p RuntimeDirectory=wal -E PGHOST=$(sed -n 5p /var/lib/postgresql/18/main/postmaster.pid) \
+             /usr/lib/postgresql/18/bin/pg_receivewal -D /run/wal -U replicator \
+             -p $(sed -n 4p /var/lib/postgresql/18/main/postmaster.pid)",
+        )?;
+        eventually("a WAL receiver", STAGE_TIMEOUT / 5, async || leader.ssh("ls /run/wal/*").map(Some))
+            .await?;
+        let refused = fleet.run(finish).await;
+        ensure!(
+            refused.as_ref().is_err_and(|error| error.to_string().contains("members: \"pg_receivewal\".")),
+            "{refused:?}"
+        );
+        leader.ssh("systemctl stop receiver")?;
         let failure = async {
             let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
             eventually("a member in the old scope", STAGE_TIMEOUT, async || {
                 moved("db1").or_else(|_| moved("db3")).map(Some)
             })
             .await?;
+            leader.ssh(
+                "grep -F 'synchronous_mode_strict\": true' /var/lib/postgresql/18/main/patroni.dynamic.json",
+            )?;
             fleet.hosts.cut_off("db2")?;
             let since = Instant::now();
             eventually("a write without the operator", STAGE_TIMEOUT, async || {
