@@ -254,15 +254,8 @@ impl Scope {
                 failpoint::reach_of("task", spec.name).await.with_context(|| "could not start a round")?;
                 task.round().await
             };
-            let result = AssertUnwindSafe(round).catch_unwind().await.unwrap_or_else(|panic| {
-                *task = new(self.clone());
-                let text =
-                    panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-                Err(StepError::new(
-                    Code::Internal,
-                    format!("it panicked: {}", text.unwrap_or("unknown reason")),
-                ))
-            });
+            let result =
+                catch_panic(round).await.inspect_err(|_| *task = new(self.clone())).and_then(|result| result);
             let mut history = lock(&entry.history);
             if history.record(&result) {
                 let Scope { operation, name: subject, .. } = &self;
@@ -318,4 +311,12 @@ impl Task for Records {
         }
         result
     }
+}
+
+/// Turns a panic into an error.
+pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T> {
+    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        StepError::new(Code::Internal, format!("it panicked: {}", text.unwrap_or("unknown reason")))
+    })
 }

@@ -4,12 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
 use pgleap_common::statements::schema_of;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_postgres::sql::literal;
@@ -80,12 +78,8 @@ struct Load {
     meter: Meter,
 }
 
-/// Turns a panic into an error.
 async fn caught<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Err(StepError::new(Code::Internal, format!("it panicked: {}", text.unwrap_or("unknown reason"))))
-    })
+    pgleap_host::task::catch_panic(work).await?
 }
 
 impl Resync<'_> {
