@@ -212,3 +212,12 @@ fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
         );
     }
 }
+
+#[test]
+fn streams_that_wait_for_a_fold_need_attention_only_if_it_is_late() {
+    let state =
+        failing(&["ERROR: pgleap: this change is waiting until the streams have been folded into one"]);
+    for (failing_ms, kind) in [(7_000, Kind::Slow), (FOLD_MS, Kind::Failing)] {
+        assert_eq!(evaluate(Side::New, ApplyState { failing_ms, ..state.clone() })[0].kind, kind);
+    }
+}

@@ -27,6 +27,8 @@ use crate::replication::continuity::{self, Publisher};
 const WEIGHING_TIME: Duration = Duration::from_secs(3);
 /// How long the others continue after one stream has stopped, or has not started.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// The launcher starts workers within five seconds. Those that stop at their first change may appear in no sample.
+const START_TIMEOUT: Duration = Duration::from_secs(7);
 /// The first and the longest time between a fold and the next split. It doubles while splits last less than four times as long.
 const SPLIT_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 /// Automatic streams are folded after this long without load.
@@ -78,7 +80,7 @@ impl Split {
         if load.is_loaded || !streams.is_automatic {
             self.loaded = now;
         }
-        running == 0 && !self.first.is_empty()
+        running == 0 && (!self.first.is_empty() || now - self.since >= START_TIMEOUT)
             || now - self.all_ran >= STOP_GRACE_PERIOD
             || now - self.loaded >= IDLE_TIMEOUT
     }
@@ -301,7 +303,7 @@ mod tests {
             Some(3)
         );
         assert_eq!(ends(false, &[(1, both), (9, [None, Some(2)]), (16, [Some(3), Some(2)])]), Some(2));
-        assert_eq!(ends(false, &[(1, [None; 2]), (15, [None; 2])]), Some(1));
+        assert_eq!(ends(false, &[(1, [None; 2]), (7, [None; 2])]), Some(1));
         assert_eq!(
             [false, true].map(|is_automatic| ends(is_automatic, &[(1, both), (600, both)])),
             [None, Some(1)]
