@@ -1,7 +1,7 @@
 //! An application that runs DDL through the pooler: routines all the time, and migrations on request.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -165,6 +165,7 @@ struct Client {
     config: Config,
     migrations: AtomicU32,
     disconnects: AtomicU32,
+    is_suspended: AtomicBool,
 }
 
 impl Client {
@@ -197,7 +198,12 @@ impl Application {
         scenario.fleet.set_threshold("large-table", LARGE_BYTES)?;
         scenario.fleet.old.primary().execute(DATABASE, include_str!("schema.sql")).await?;
         let config = scenario.fleet.pooled(DATABASE).pop().context("no pooler")?;
-        let client = Arc::new(Client { config, migrations: 1.into(), disconnects: 0.into() });
+        let client = Arc::new(Client {
+            config,
+            migrations: 1.into(),
+            disconnects: 0.into(),
+            is_suspended: false.into(),
+        });
         let scripts = Vec::from_iter(
             ROUTINES.iter().filter(|(name, _)| routines.contains(name)).map(|(_, script)| *script),
         );
@@ -208,11 +214,17 @@ impl Application {
             while stopped.run_until_cancelled(tokio::time::sleep(ROUTINE_INTERVAL)).await.is_some() {
                 number += 1;
                 let script = scripts.get(number as usize % scripts.len().max(1)).copied().unwrap_or_default();
+                let script = if own.is_suspended.load(Ordering::Relaxed) { &[] } else { script };
                 own.run(&[&[WRITES], script].concat(), number, scripts.len() as u32).await?;
             }
             Ok(())
         });
         Ok(Application { client, stop, routines })
+    }
+
+    /// Suspends or resumes the routines. Writes continue.
+    pub fn suspend_ddl(&self, is_suspended: bool) {
+        self.client.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
     /// Runs one of the [`MIGRATIONS`].

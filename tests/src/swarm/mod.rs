@@ -26,6 +26,8 @@ use crate::switching::Side;
 
 /// The status must report a stall within this time.
 pub const REPORT_LIMIT: Duration = Duration::from_secs(60);
+/// A logical copy asks for this if the schema changes during every dump.
+const SUSPEND_DDL: &str = "suspend the application's DDL";
 
 struct Run {
     consumer: Option<Process>,
@@ -130,7 +132,17 @@ impl Run {
             let held = || {
                 holds.iter().position(|at| fleet.is_held(&at.process, &at.name).is_ok_and(|is_held| is_held))
             };
-            fleet.wait_for("the next phase", LIMIT, |_| held().is_some()).await?;
+            fleet
+                .wait_for("the next phase", LIMIT, |status| {
+                    held().is_some() || format!("{status:?}").contains(SUSPEND_DDL)
+                })
+                .await?;
+            if held().is_none() {
+                self.say(SUSPEND_DDL);
+                self.application.suspend_ddl(true);
+                fleet.wait_for("the next phase", LIMIT, |_| held().is_some()).await?;
+                self.application.suspend_ddl(false);
+            }
             let at = held().context("no step is held")?;
             let hold = holds.remove(at);
             self.say(&hold.name);

@@ -1,7 +1,7 @@
 //! Copies the schema of a database, as of one position in the publisher's WAL.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
@@ -17,7 +17,7 @@ use super::publisher;
 use crate::replication::{definitions, globals};
 
 /// How long to wait for a dump during which no DDL commits.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
+const QUIET_TIMEOUT: Duration = Duration::from_secs(40);
 /// The reply has to fit into one message.
 const MAX_BYTES: usize = 15 << 20;
 
@@ -118,12 +118,16 @@ async fn without_ddl<T, F: Future<Output = Result<T>>>(
             "SELECT {schema}.maintain(true); DELETE FROM {schema}.ddl; DELETE FROM {schema}.local_changes"
         );
         session.batch_execute(&forget).await.with_context(context)?;
+        let started = Instant::now();
         let result = read().await;
         if session.execute(&format!("SELECT FROM {schema}.ddl"), &[]).await.with_context(context)? == 0 {
             return result;
         }
         if !wait.again().await {
-            return Err(refusal("the schema keeps changing".to_owned()));
+            return Err(refusal(format!(
+                "the schema keeps changing; suspend the application's DDL until the dump is complete, which takes about {} s",
+                started.elapsed().as_secs() + 1
+            )));
         }
     }
 }
