@@ -30,10 +30,11 @@ pub(crate) enum Series {
     FreeDisk,
     Transactions,
     Latency,
+    Waiting,
 }
 
 impl Series {
-    const ALL: [Series; 8] = [
+    const ALL: [Series; 9] = [
         Self::LagBytes,
         Self::LagSeconds,
         Self::Written,
@@ -42,6 +43,7 @@ impl Series {
         Self::FreeDisk,
         Self::Transactions,
         Self::Latency,
+        Self::Waiting,
     ];
 
     /// The known values.
@@ -57,7 +59,9 @@ impl Series {
                 values.reduce(|sum, value| sum + value).map(|sum| sum / self.of(samples).count() as f64)
             }
             Self::FreeDisk => values.reduce(f64::min),
-            Self::LagBytes | Self::LagSeconds | Self::RetainedWal | Self::Latency => values.reduce(f64::max),
+            Self::LagBytes | Self::LagSeconds | Self::RetainedWal | Self::Latency | Self::Waiting => {
+                values.reduce(f64::max)
+            }
         }
     }
 }

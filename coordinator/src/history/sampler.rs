@@ -94,21 +94,36 @@ impl Sampler {
     }
 }
 
-/// Transactions a second, and the mean time of one. `None` if a pooler has reset its counters.
-fn client_rates((start, before): &Reading, (end, after): &Reading) -> Option<(f64, f64)> {
-    let increase = |counter: fn(&PoolerStatsReply) -> f64| -> Option<f64> {
+/// What clients did between two readings.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Clients {
+    transactions_per_second: f64,
+    mean_seconds: f64,
+    /// Seconds waited per second. Unlike a count at each sample, this includes a pause between two samples.
+    mean_waiting: Option<f64>,
+}
+
+/// `None` if a pooler has reset its counters.
+fn client_rates((start, before): &Reading, (end, after): &Reading) -> Option<Clients> {
+    let increase = |counter: fn(&PoolerStatsReply) -> Option<f64>| -> Option<f64> {
         before
             .iter()
             .zip(after)
-            .map(|(before, after)| Some(counter(after) - counter(before)).filter(|increase| *increase >= 0.0))
+            .map(|(before, after)| {
+                Some(counter(after)? - counter(before)?).filter(|increase| *increase >= 0.0)
+            })
             .sum()
     };
-    let (count, seconds) =
-        (increase(|stats| stats.transactions)?, increase(|stats| stats.transaction_seconds)?);
-    Some((count / (*end - *start).as_secs_f64(), seconds / count))
+    let count = increase(|stats| Some(stats.transactions))?;
+    let elapsed = (*end - *start).as_secs_f64();
+    Some(Clients {
+        transactions_per_second: count / elapsed,
+        mean_seconds: increase(|stats| Some(stats.transaction_seconds))? / count,
+        mean_waiting: increase(|stats| stats.wait_seconds).map(|seconds| seconds / elapsed),
+    })
 }
 
-fn value(series: Series, status: &OperationStatus, clients: Option<(f64, f64)>) -> Option<f64> {
+fn value(series: Series, status: &OperationStatus, clients: Option<Clients>) -> Option<f64> {
     let wal = status.wal.as_ref().and_then(|wal| wal.kept.as_ref()).filter(|kept| kept.unknown.is_empty());
     let rates = status.apply_rates.iter();
     Some(match series {
@@ -124,8 +139,9 @@ fn value(series: Series, status: &OperationStatus, clients: Option<(f64, f64)>) 
         }
         Series::RetainedWal => wal?.bytes as f64,
         Series::FreeDisk => wal?.free_bytes as f64,
-        Series::Transactions => clients?.0,
-        Series::Latency => clients?.1,
+        Series::Transactions => clients?.transactions_per_second,
+        Series::Latency => clients?.mean_seconds,
+        Series::Waiting => clients?.mean_waiting?,
     })
 }
 
@@ -143,12 +159,16 @@ mod tests {
                     .map(|(transactions, transaction_seconds)| PoolerStatsReply {
                         transactions,
                         transaction_seconds,
+                        wait_seconds: Some(transaction_seconds * 2.0),
                     })
                     .into(),
             )
         };
         let before = reading(0, [(10.0, 1.0), (10.0, 1.0)]);
-        assert_eq!(client_rates(&before, &reading(5, [(100.0, 6.0), (20.0, 21.0)])), Some((20.0, 0.25)));
+        assert_eq!(
+            client_rates(&before, &reading(5, [(100.0, 6.0), (20.0, 21.0)])),
+            Some(Clients { transactions_per_second: 20.0, mean_seconds: 0.25, mean_waiting: Some(10.0) })
+        );
         assert_eq!(client_rates(&before, &reading(5, [(100.0, 6.0), (2.0, 0.1)])), None);
     }
 }

@@ -103,11 +103,13 @@ pub fn column<'r>(row: &'r SimpleQueryRow, name: &str) -> Option<&'r str> {
     row.try_get(name).ok().flatten()
 }
 
-/// Adds the rows of `SHOW STATS` for these entries. The column `time` counts in `unit` seconds.
+/// Adds the rows of `SHOW STATS` for these entries. The column `time` counts in `unit` seconds, and
+/// `total_wait_time` in `wait_unit` seconds.
 pub fn totals(
     rows: &[SimpleQueryRow],
     aliases: &[String],
     (time, unit): (&str, f64),
+    wait_unit: f64,
 ) -> Result<PoolerStatsReply> {
     let sum = |name: &str| {
         let ours =
@@ -115,5 +117,9 @@ pub fn totals(
         let sum: Option<f64> = ours.map(|row| column(row, name)?.parse::<f64>().ok()).sum();
         sum.ok_or_else(|| StepError::unspecified(format!("SHOW STATS has no numeric column \"{name}\"")))
     };
-    Ok(PoolerStatsReply { transactions: sum("total_xact_count")?, transaction_seconds: sum(time)? * unit })
+    Ok(PoolerStatsReply {
+        transactions: sum("total_xact_count")?,
+        transaction_seconds: sum(time)? * unit,
+        wait_seconds: sum("total_wait_time").ok().map(|time| time * wait_unit),
+    })
 }

@@ -345,6 +345,7 @@ impl Driver for PgBouncerDriver {
             &self.control().await?.run("SHOW STATS").await?,
             &aliases,
             ("total_xact_time", 1e-6),
+            1e-6,
         )
     }
 

@@ -231,6 +231,7 @@ impl Driver for PgCatDriver {
             &self.control().await?.run("SHOW STATS").await?,
             &aliases,
             ("total_query_time", 1e-3),
+            1e-6,
         )
     }
 

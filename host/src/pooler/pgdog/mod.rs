@@ -190,7 +190,7 @@ impl PgDogDriver {
 impl Driver for PgDogDriver {
     async fn stats(&mut self, ends: &Ends) -> Result<PoolerStatsReply> {
         let aliases = self.aliases(ends).await?;
-        super::console::totals(&self.run("SHOW STATS").await?, &aliases, ("total_xact_time", 1e-3))
+        super::console::totals(&self.run("SHOW STATS").await?, &aliases, ("total_xact_time", 1e-3), 1e-3)
     }
 
     async fn waiting(&mut self) -> Result<u32> {
