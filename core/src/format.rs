@@ -7,6 +7,8 @@ use pgleap_proto::traffic::ApplyRate;
 
 /// The time until a disk is full is shown only below this many seconds (60 days).
 const FORECAST_HORIZON: u64 = 60 * 86_400;
+/// Agents cannot measure a larger headroom, and report this one instead.
+const MAX_HEADROOM: f64 = 20.0;
 
 /// A cluster's name, marked if its operation is a rehearsal.
 pub fn labelled(cluster: &str, rehearsal: bool) -> String {
@@ -94,7 +96,13 @@ pub fn apply_rates(rates: &[ApplyRate]) -> Vec<Vec<String>> {
                 "{}: {} rows/s (peak {})",
                 rate.database, rate.rows_per_second, rate.peak_rows_per_second
             )),
-            rate.headroom.map(|times| format!("can apply {times:.1} times the write rate")),
+            rate.headroom.map(|times| {
+                if times < MAX_HEADROOM {
+                    format!("can apply {times:.1} times the write rate")
+                } else {
+                    format!("can apply at least {MAX_HEADROOM} times the write rate")
+                }
+            }),
             Some(match rate.catch_up_seconds {
                 _ if !rate.is_lagging => "caught up".to_owned(),
                 Some(left) => format!("{lag} behind, catching up in {}", seconds(left)),

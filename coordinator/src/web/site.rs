@@ -186,6 +186,7 @@ impl Site {
                     }
                 }
             }
+            (false, ["codes", code]) => pages::error_code(&visitor, code).ok_or_else(unknown),
             (true, ["logout"]) => {
                 self.change(&visitor.peer.to_string(), Change::LogOut(digest(&cookie))).await?;
                 Ok(PageReply { session: Some(String::new()), ..pages::go_to("/") })

@@ -5,6 +5,7 @@
 //! - the page leads from `start` through a stop, a switchover and a rollback to `finish`;
 //! - it keeps updating when the Raft leader is killed, and keeps its charts;
 //! - it tells healthy, lagging and unknown apart, shifts reads, shows differences and repairs them;
+//! - charts show values on hover and by keyboard, commands can be copied, and codes link to explanations;
 //! - the report has the pauses, validations and consents;
 //! - the server refuses every action of a viewer, a form without its token, and an outdated confirmation;
 //! - the page fits a phone, and works without scripts;
@@ -69,7 +70,7 @@ async fn upgrade_is_driven_in_a_browser_and_notified_once() -> Result<()> {
     ensure!(scenario.fleet.kill_leader().await? != member, "the page's own coordinator was the leader");
     switch_over_and_roll_back(&scenario, &browser, &page).await?;
     browser.open(&page).await?;
-    let lag = browser.value("document.querySelector('.plot').ariaLabel").await?;
+    let lag = browser.value("document.querySelector('.plot[aria-label*=bytes]').ariaLabel").await?;
     ensure!(lag.to_string().contains(" MB"), "the earlier lag was lost with the leader: {lag}");
     viewer_is_read_only(&scenario.fleet, &browser, &page, member).await?;
 
@@ -118,12 +119,13 @@ async fn tells_states_apart(scenario: &mut Scenario, browser: &Browser) -> Resul
     let (old, new) = (scenario.leader(Side::Old), scenario.leader(Side::New));
     old.execute("shop", "SELECT pg_create_logical_replication_slot('search', 'pgoutput')").await?;
     browser.shows("slot search in shop").await?;
-    browser.find("//div[@class='charts'][count(.//li/strong[. != 'no data' and . != '0/s']) = 8]").await?;
+    browser.find("//div[@class='charts'][count(.//li/strong[. != 'no data' and . != '0/s']) = 9]").await?;
     has_all(
         &browser.shows("before switchover, healthy").await?,
         &[&format!(":{}", new.port), "n2 standby", "replication to 18"],
     )?;
     pictures(&scenario.fleet, browser, "healthy").await?;
+    shows_values(browser).await?;
     old.execute("shop", "SELECT pg_drop_replication_slot('search')").await?;
 
     let lock = new.connect("shop").await?;
@@ -145,6 +147,49 @@ async fn tells_states_apart(scenario: &mut Scenario, browser: &Browser) -> Resul
     pictures(&scenario.fleet, browser, "unknown").await?;
     scenario.fleet.start_agent("n1").await?;
     browser.shows("before switchover, healthy").await.map(drop)
+}
+
+async fn shows_values(browser: &Browser) -> Result<()> {
+    const HOME: &str = "\u{e011}";
+    const RIGHT: &str = "\u{e014}";
+    const ESCAPE: &str = "\u{e00c}";
+    let plot = "//figure[.//h3='Waiting clients']/div[@class='plot']";
+    let id = browser.find(plot).await?;
+    let mut readings = Vec::new();
+    for key in [HOME, RIGHT, ESCAPE] {
+        browser.call(&format!("/element/{id}/value"), Some(json!({ "text": key }))).await?;
+        let text = browser.value("document.querySelector(':focus output').textContent").await?;
+        readings.push(text.as_str().unwrap_or_default().to_owned());
+    }
+    ensure!(
+        readings[1].contains("mean number") && readings[0] != readings[1] && readings[2].is_empty(),
+        "{readings:?}"
+    );
+
+    let hover = json!({ "type": "pointerMove", "x": 0, "y": 0, "origin": { "element-6066-11e4-a52e-4f735466cecf": id } });
+    let leave = json!({ "type": "pointerMove", "x": 0, "y": 0 });
+    for (action, condition) in [(hover, "contains(., 'mean number')"), (leave, ". = ''")] {
+        let actions = json!({ "actions": [{ "type": "pointer", "id": "mouse", "actions": [action] }] });
+        browser.call("/actions", Some(actions)).await?;
+        browser.find(&format!("{plot}/output[{condition}]")).await?;
+    }
+    Ok(())
+}
+
+async fn copies_and_explains(browser: &Browser) -> Result<()> {
+    let permission = json!({ "descriptor": { "name": "clipboard-read" }, "state": "granted" });
+    browser.call("/permissions", Some(permission)).await?;
+    let id = browser.find("//div[@class='next']//button").await?;
+    browser.call(&format!("/element/{id}/value"), Some(json!({ "text": " " }))).await?;
+    let command = browser.value("document.querySelector('.next code').textContent").await?;
+    eventually("the command in the clipboard", SWITCHOVER_TIMEOUT, || async {
+        Ok((browser.value("navigator.clipboard.readText()").await? == command).then_some(()))
+    })
+    .await?;
+    browser.press("PGL-2129").await?;
+    browser.shows("no code of its own").await?;
+    browser.call("/back", Some(json!({}))).await?;
+    browser.find("//ol[@class='phases stopped']").await.map(drop)
 }
 
 async fn shifts_reads_and_repairs(scenario: &Scenario, browser: &Browser) -> Result<()> {
@@ -181,10 +226,12 @@ async fn shifts_reads_and_repairs(scenario: &Scenario, browser: &Browser) -> Res
 async fn reports(fleet: &Fleet, browser: &Browser) -> Result<()> {
     let markdown = fleet.pgleap_ok(&["report", "ledger"]).await?;
     let section = |name: &str| markdown.split("## ").find(|part| part.starts_with(name)).unwrap_or_default();
-    has_all(
-        section("Pauses"),
-        &["Switched to the old cluster: clients waited", "Aborted", "expected pause"],
-    )?;
+    has_all(section("Pauses"), &["Switched to the old cluster: clients waited", "Aborted"])?;
+    has_all(section("Dry runs"), &["expected pause"])?;
+    has_all(&markdown, &["**Versions:**", "at the start"])?;
+    has_all(section("Findings"), &["| warning "])?;
+    has_all(section("Changed settings"), &["on the new one"])?;
+    ensure!(!section("Timeline").contains("; clients waited"), "{markdown}");
     has_all(section("Validation"), &["step replicate.validate", "1 table differs (shop: shop.&lt;b>&amp;)"])?;
     has_all(section("Consents"), &["operator alice | start --accept-warnings", "accepted: unlogged-tables"])?;
     has_all(
@@ -214,6 +261,7 @@ async fn start_until_ready(fleet: &Fleet, browser: &Browser, receiver: &Receiver
     browser.shows("pgleap retry ledger").await?;
     browser.shows("[PGL-2129]").await?;
     pictures(fleet, browser, "stopped").await?;
+    copies_and_explains(browser).await?;
     browser.value("document.querySelector('.dots [title^=Upgrade]').click()").await?;
     browser.shows("Upgrade Complete").await?;
     browser.press("ledger").await?;
@@ -243,7 +291,7 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     browser.press(FORWARD).await?;
     browser.shows("pgleap reverse ledger").await?;
     ensure!(scenario.open_sides().await == [Side::New], "the writes have not moved");
-    browser.find("//figure[.//h3='Client latency']/p[starts-with(., 'Median')]").await?;
+    browser.find("//figure[.//h3='Client latency']//p[starts-with(., 'Median')]").await?;
     has_all(
         &browser.shows("switched over, healthy").await?,
         &["replication to 15", "Operator alice requested switching writes"],
@@ -278,6 +326,9 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
         "both pauses with their parts: {shown}"
     );
     ensure!(scenario.open_sides().await == [Side::Old], "the writes have not come back");
+    browser
+        .find("//figure[.//h3='Waiting clients']//*[@class='markers'][*='aborted'][*='to 18 ▸'][*='to 15 ▸']")
+        .await?;
 
     browser.open(&format!("{page}/cancel")).await?;
     browser.value("document.querySelector('main [name=token]').value = 'guessed'").await?;

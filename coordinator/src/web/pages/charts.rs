@@ -2,11 +2,12 @@
 
 use jiff::Timestamp;
 use maud::{Markup, html};
-use pgleap_common::units::bytes;
-use pgleap_core::format;
 use pgleap_core::plan::Side;
+use pgleap_core::state::traffic::LastSwitchover;
+use pgleap_proto::traffic::pooler::Kind;
 
 use super::Cluster;
+use super::scale::{Unit, label_rows, time_ticks};
 use crate::history::{
     COARSE_SECONDS, DETAIL_SECONDS, INTERVAL_SECONDS, RETENTION_SECONDS, Sample, Series, merged,
 };
@@ -19,57 +20,61 @@ const MAX_GAP_SECONDS: i64 = 4 * INTERVAL_SECONDS;
 struct Chart {
     title: &'static str,
     lines: &'static [(Series, &'static str)],
-    format: fn(f64) -> String,
-    /// The scale is this times a power of two, so that noise does not look like a spike.
+    unit: Unit,
+    /// The scale reaches at least this value, so that noise does not look like a spike.
     min_scale: f64,
 }
 
-const CHARTS: [Chart; 6] = [
-    Chart {
-        title: "Lag in bytes",
-        lines: &[(Series::LagBytes, "lag")],
-        format: size,
-        min_scale: 1_048_576.0,
-    },
-    Chart {
-        title: "Lag in seconds",
-        lines: &[(Series::LagSeconds, "lag")],
-        format: format::seconds,
-        min_scale: 7.5,
-    },
-    Chart {
-        title: "Write and apply rate",
-        lines: &[(Series::Written, "written"), (Series::Applied, "applied")],
-        format: |value| format!("{}/s", size(value)),
-        min_scale: 65_536.0,
-    },
+const CHARTS: [Chart; 8] = [
     Chart {
         title: "Client transactions",
         lines: &[(Series::Transactions, "rate")],
-        format: |value| format!("{value:.0}/s"),
+        unit: Unit::Rate,
         min_scale: 10.0,
     },
     Chart {
         title: "Client latency",
         lines: &[(Series::Latency, "mean transaction")],
-        format: latency,
+        unit: Unit::Seconds,
         min_scale: 0.001,
     },
     Chart {
-        title: "Retained WAL and free disk",
-        lines: &[(Series::RetainedWal, "retained"), (Series::FreeDisk, "free")],
-        format: size,
+        title: "Waiting clients",
+        lines: &[(Series::Waiting, "mean number")],
+        unit: Unit::Count,
+        min_scale: 1.0,
+    },
+    Chart {
+        title: "Lag in bytes",
+        lines: &[(Series::LagBytes, "lag")],
+        unit: Unit::Bytes,
+        min_scale: 10_240.0,
+    },
+    Chart {
+        title: "Lag in seconds",
+        lines: &[(Series::LagSeconds, "lag")],
+        unit: Unit::Seconds,
+        min_scale: 0.1,
+    },
+    Chart {
+        title: "Write and apply rate",
+        lines: &[(Series::Written, "written"), (Series::Applied, "applied")],
+        unit: Unit::ByteRate,
+        min_scale: 10_240.0,
+    },
+    Chart {
+        title: "Retained WAL",
+        lines: &[(Series::RetainedWal, "retained")],
+        unit: Unit::Bytes,
+        min_scale: 1_048_576.0,
+    },
+    Chart {
+        title: "Free disk",
+        lines: &[(Series::FreeDisk, "free")],
+        unit: Unit::Bytes,
         min_scale: 1_048_576.0,
     },
 ];
-
-fn size(value: f64) -> String {
-    bytes(value as u64)
-}
-
-fn latency(value: f64) -> String {
-    if value < 0.1 { format!("{:.1} ms", value * 1000.0) } else { format::seconds(value) }
-}
 
 /// What the charts share.
 struct Axis<'a> {
@@ -81,23 +86,25 @@ struct Axis<'a> {
     samples: &'a [Sample],
     /// The completed switchovers, oldest first.
     moves: Vec<(i64, Side)>,
+    /// The switchovers within the range, including aborted ones, oldest first.
+    markers: Vec<&'a LastSwitchover>,
 }
 
 /// Without a `range`, it shows everything, and has no links.
 pub(super) fn charts(cluster: &Cluster, range: Option<&str>) -> Markup {
-    let (chosen, seconds) =
-        RANGES.into_iter().find(|(name, _)| *name == range.unwrap_or("24h")).unwrap_or(RANGES[2]);
-    let Some(axis) = Axis::of(cluster, seconds) else { return html! {} };
+    let chosen = RANGES.into_iter().find(|(name, _)| Some(*name) == range).map(|(_, seconds)| seconds);
+    let Some(axis) = Axis::of(cluster, chosen) else { return html! {} };
     html! {
         div class="heading" {
             h2 { "History" }
             span class="dim" {
-                "UTC. A gap means no data."
+                "Since " (clock(axis.from, "%b %-d, %R")) " UTC. A gap means no data; sampling pauses during a switchover."
                 @if !axis.moves.is_empty() { " Shaded: writes on PostgreSQL " (cluster.status.new_major) "." }
             }
             @if range.is_some() {
                 nav aria-label="Time range" {
-                    @for (name, _) in RANGES { a href={ "?range=" (name) } aria-current=(name == chosen) { (name) } }
+                    @for (name, seconds) in RANGES { a href={ "?range=" (name) } aria-current=(chosen == Some(seconds)) { (name) } }
+                    a href="?range=all" aria-current=(chosen.is_none()) { "All" }
                 }
             }
         }
@@ -106,10 +113,11 @@ pub(super) fn charts(cluster: &Cluster, range: Option<&str>) -> Markup {
 }
 
 impl Axis<'_> {
-    fn of(cluster: &Cluster, seconds: i64) -> Option<Axis<'_>> {
+    fn of(cluster: &Cluster, seconds: Option<i64>) -> Option<Axis<'_>> {
         let to =
             if cluster.status.over.is_empty() { cluster.now.as_second() } else { cluster.samples.last()?.at };
-        let from = cluster.samples.first()?.at.clamp(to - seconds, to - COARSE_SECONDS);
+        let first = cluster.samples.first()?.at;
+        let from = to - seconds.unwrap_or((to - first).clamp(COARSE_SECONDS, RETENTION_SECONDS));
         let all = cluster
             .operation
             .iter()
@@ -120,6 +128,7 @@ impl Axis<'_> {
             to,
             step: (to - from) / MAX_POINTS + 1,
             samples: &cluster.samples[cluster.samples.partition_point(|sample| sample.at < from)..],
+            markers: all.clone().filter(|one| one.at.as_second() >= from).collect(),
             moves: all.filter(|one| one.decided).map(|one| (one.at.as_second(), one.to)).collect(),
         })
     }
@@ -138,11 +147,11 @@ impl Axis<'_> {
             .filter(|_| first == Series::LagBytes)
             .map(|one| one.plan.traffic.max_lag_bytes as f64);
         let highest = chart.lines.iter().flat_map(|(series, _)| series.of(&points)).reduce(f64::max);
-        let needed = highest.into_iter().chain(limit).fold(0.0, f64::max) * 1.1;
-        let scale = chart.min_scale * (needed / chart.min_scale).max(1.0).log2().ceil().exp2();
-        let value = |sample: Option<&Sample>, series| {
-            sample.and_then(|sample| sample.get(series)).map_or("no data".to_owned(), chart.format)
-        };
+        let ticks = chart.unit.ticks(highest.unwrap_or(0.0).max(chart.min_scale));
+        let scale = ticks.last().map_or(chart.min_scale, |(value, _)| *value);
+        let y = |value: f64| format!("{:.1}%", 100.0 - value * 100.0 / scale);
+        let text = |value: Option<f64>| value.map_or("no data".to_owned(), |value| chart.unit.format(value));
+        let value = |sample: Option<&Sample>, series| text(sample.and_then(|sample| sample.get(series)));
         let latest = self.samples.last().filter(|sample| self.to - sample.at <= MAX_GAP_SECONDS);
         let ends = self.moves.iter().skip(1).map(|(at, _)| *at).chain([self.to]);
         html! {
@@ -153,44 +162,81 @@ impl Axis<'_> {
                         @for (at, (series, name)) in chart.lines.iter().enumerate() {
                             li class={ "line" (at) } { (name) " " strong { (value(latest, *series)) } }
                         }
-                        @if let Some(limit) = limit { li class="limit" { "switchover limit " (size(limit)) } }
+                        @if let Some(limit) = limit { li class="limit" { "switchover limit " (chart.unit.format(limit)) @if limit > scale { " (off scale)" } } }
                     }
                 }
-                svg class="plot" role="img" aria-label={ (chart.title) ", highest value: " (highest.map_or("no data".to_owned(), chart.format)) } {
-                    @for (&(at, to), end) in self.moves.iter().zip(ends) {
-                        @let (x, width) = (self.x(at), self.x(end) - self.x(at));
-                        @if to == Side::New { rect class="moved" x={ (x) "%" } width={ (width) "%" } height="100%" {} }
-                        @if at >= self.from {
-                            line class="move" x1={ (x) "%" } x2={ (x) "%" } y2="100%" {}
-                            @if Some(&(at, to)) == self.moves.last() {
-                                @let (anchor, dx) = if x > 85.0 { ("end", -3) } else { ("start", 3) };
-                                text x={ (x) "%" } dx=(dx) y=(if x < 30.0 { "2.3em" } else { "1.1em" }) text-anchor=(anchor) { "to " (self.cluster.major(to)) }
+                div class="plot" tabindex="0" role="group" aria-keyshortcuts="ArrowLeft ArrowRight Home End" aria-label={ (chart.title) ", highest value: " (text(highest)) } {
+                    (self.marker_labels())
+                    svg class="canvas" aria-hidden="true" {
+                        @for (&(at, to), end) in self.moves.iter().zip(ends) {
+                            @if to == Side::New { rect class="moved" x={ (self.x(at)) "%" } width={ (self.x(end) - self.x(at)) "%" } height="100%" {} }
+                        }
+                        @for (tick, label) in &ticks {
+                            line class="grid" x2="100%" y1=(y(*tick)) y2=(y(*tick)) {}
+                            text x="-6" y=(y(*tick)) dy="0.3em" text-anchor="end" { (label) }
+                        }
+                        @for at in time_ticks(self.from, self.to) {
+                            (self.vertical("grid", at))
+                            text x={ (self.x(at)) "%" } y="100%" dy="1.5em" text-anchor="middle" { (clock(at, "%R")) }
+                        }
+                        @for one in &self.markers { (self.vertical("move", one.at.as_second())) }
+                        @if let Some(limit) = limit.filter(|limit| *limit <= scale) { line class="limit" x2="100%" y1=(y(limit)) y2=(y(limit)) {} }
+                        svg viewBox="0 0 100 100" preserveAspectRatio="none" {
+                            @for (at, (series, _)) in chart.lines.iter().enumerate() { path class={ "line" (at) } d=(self.path(&points, *series, scale)) {} }
+                            @for point in &points {
+                                line class="point" data-at=(point.at) x1=(self.x(point.at)) x2=(self.x(point.at)) y2="100" {
+                                    title { (clock(point.at, "%T")) @for (series, name) in chart.lines { "\n" (name) " " (value(Some(point), *series)) } }
+                                }
                             }
                         }
                     }
-                    @if let Some(limit) = limit {
-                        @let y = format!("{:.1}%", 100.0 - limit * 100.0 / scale);
-                        line class="limit" x2="100%" y1=(y) y2=(y) {}
-                    }
-                    svg viewBox="0 0 100 100" preserveAspectRatio="none" {
-                        @for (at, (series, _)) in chart.lines.iter().enumerate() { path class={ "line" (at) } d=(self.path(&points, *series, scale)) {} }
-                        @for point in &points {
-                            line class="point" x1=(self.x(point.at)) x2=(self.x(point.at)) y2="100" {
-                                title { (clock(point.at)) @for (series, name) in chart.lines { ", " (name) " " (value(Some(point), *series)) } }
-                            }
+                    output {}
+                }
+                div class="comparison" {
+                    @if let Some((to, [before, after])) = self.medians(first) {
+                        p {
+                            "Median " strong { (chart.unit.format(before)) } " on " (self.cluster.major(to.other()))
+                            " → " strong { (chart.unit.format(after)) } " on " (self.cluster.major(to))
                         }
                     }
-                    @if highest.is_some() { text x="3" y="1.1em" { "0 to " ((chart.format)(scale)) } }
+                    @if let Some(caveat) = self.caveat(first) { p { (caveat) } }
                 }
-                div class="ticks" { @for at in [self.from, self.from.midpoint(self.to), self.to] { span { (clock(at)) } } }
-                @if let Some((to, [before, after])) = self.medians(first) {
-                    p class="comparison" {
-                        "Median " strong { ((chart.format)(before)) } " on " (self.cluster.major(to.other()))
-                        " → " strong { ((chart.format)(after)) } " on " (self.cluster.major(to))
+            }
+        }
+    }
+
+    fn vertical(&self, class: &str, at: i64) -> Markup {
+        html! { line class=(class) x1={ (self.x(at)) "%" } x2={ (self.x(at)) "%" } y2="100%" {} }
+    }
+
+    fn marker_labels(&self) -> Markup {
+        let rows = label_rows(self.markers.iter().map(|one| self.x(one.at.as_second())));
+        let height = rows.iter().max().map_or(0, |row| row + 1);
+        html! {
+            svg class="markers" height={ (height) ".6em" } {
+                @for (one, row) in self.markers.iter().zip(rows) {
+                    @let x = format!("{}%", self.x(one.at.as_second()));
+                    @let y = format!("{}em", height - row - 1);
+                    line class="move" x1=(x) x2=(x) y1=(y) y2="100%" {}
+                    text x=(x) y=(y) dx="-3" dy="0.8em" text-anchor="end" {
+                        @if one.decided { "to " (self.cluster.major(one.to)) " ▸" } @else { "aborted" }
                     }
                 }
             }
         }
+    }
+
+    /// Why the cluster's poolers understate a series.
+    fn caveat(&self, series: Series) -> Option<&'static str> {
+        self.cluster.topology.as_ref()?.poolers.iter().find_map(|at| match (series, at.what.kind.as_ref()?) {
+            (Series::Latency, Kind::Pgcat(_)) => {
+                Some("A lower bound: PgCat rounds each query down to whole milliseconds.")
+            }
+            (Series::Waiting, Kind::Pgcat(_) | Kind::Pgdog(_)) => {
+                Some("A lower bound: PgCat and PgDog may omit the clients that a switchover holds.")
+            }
+            _ => None,
+        })
     }
 
     fn path(&self, points: &[Sample], series: Series, scale: f64) -> String {
@@ -231,8 +277,8 @@ impl Axis<'_> {
     }
 }
 
-fn clock(at: i64) -> String {
-    Timestamp::from_second(at).unwrap_or_default().strftime("%T").to_string()
+fn clock(at: i64, pattern: &str) -> String {
+    Timestamp::from_second(at).unwrap_or_default().strftime(pattern).to_string()
 }
 
 #[cfg(test)]
@@ -247,14 +293,14 @@ mod tests {
             now: Timestamp::from_second(100).unwrap(),
             ..Cluster::default()
         };
-        let axis = Axis { moves: vec![(50, Side::New)], ..Axis::of(&cluster, 900).unwrap() };
+        let axis = Axis { moves: vec![(50, Side::New)], ..Axis::of(&cluster, None).unwrap() };
         assert_eq!(
             axis.path(axis.samples, Series::Latency, 10.0),
             "M0 90.0h0L5 90.0M15 10.0h0M52 0.0h0L60 80.0"
         );
         assert_eq!(axis.medians(Series::Latency), Some((Side::New, [1.0, 2.0])));
         assert!(
-            axis.figure(&CHARTS[0]).into_string().contains("lag <strong>no data"),
+            axis.figure(&CHARTS[3]).into_string().contains("lag <strong>no data"),
             "an old value is not current"
         );
     }

@@ -10,7 +10,7 @@ use pgleap_proto::traffic::pooler;
 
 use super::state::{Health, has_code};
 use super::topology::{handed_over, pooler_name};
-use super::{Cluster, lines, prose};
+use super::{Cluster, lines, linked, prose};
 use crate::web::actions::majors;
 use crate::web::perform::Form;
 use crate::web::sentences::capitalized;
@@ -57,7 +57,7 @@ pub(super) fn consent(name: &str, form: &Form) -> Markup {
 fn blocker(blocker: &Blocker, form: Option<&Form>) -> Markup {
     let error = blocker.diagnostic.clone().unwrap_or_default();
     let (title, details) = (
-        with_code(&capitalized(&error.message), &error.code),
+        linked(&with_code(&capitalized(&error.message), &error.code)),
         html! { (lines(&blocker.items)) p class="dim" { (error.detail) " " (prose(&error.hint)) } },
     );
     let content = html! {

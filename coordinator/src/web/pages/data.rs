@@ -6,7 +6,7 @@ use pgleap_common::units::count;
 use pgleap_core::format::{DIFFERENCE_CLASSES, seconds};
 use pgleap_proto::fleet::{DiffReply, OperationStatus};
 
-use super::{button, path, url};
+use super::{button, command, path, url};
 use crate::web::actions::Action;
 use crate::web::login::Visitor;
 
@@ -41,7 +41,7 @@ pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
         ul class="actions" {
             li { (button(visitor, status, Action::Diff, true)) }
             li { (button(visitor, status, Action::Resync, false)) }
-            li { code { "pgleap validate " (status.cluster) } }
+            li { (command(&format!("pgleap validate {}", status.cluster))) }
         }
     }
 }

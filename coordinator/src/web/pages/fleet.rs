@@ -5,7 +5,7 @@ use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount,
 use pgleap_proto::states::{OperationState, WaveState};
 
 use super::state::{badge, explanation, needs_attention};
-use super::{Refresh, page, path, prose};
+use super::{Refresh, next_commands, page, path, prose};
 use crate::api::seconds_left;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
@@ -83,7 +83,8 @@ fn rollout(status: &RolloutStatus) -> Markup {
                     }
                 }
             }
-            p { (prose(&status.reason)) " " code { (status.next) } }
+            p { (prose(&status.reason)) }
+            div class="next" { (next_commands(&status.next)) }
         }
     }
 }

@@ -28,29 +28,42 @@ pub(super) fn journey(status: &OperationStatus) -> Markup {
         }
     };
     let is_switching = status.is(OperationState::Switching);
+    let is_stopped = status.is(OperationState::Stopped);
+    // An operation can also stop between two steps, or after the last one.
+    let stopped_phase = status
+        .steps
+        .iter()
+        .find(|step| step.is(StepState::Failed))
+        .or_else(|| steps.iter().copied().find(|step| !is_done(step)))
+        .filter(|_| is_stopped)
+        .map(|step| step.phase.as_str());
+    let stopped_after_steps = is_stopped && stopped_phase.is_none();
+    let stopped_at_finish = stopped_after_steps && has_moved(status)
+        || retiring.iter().any(|step| stopped_phase == Some(step.phase.as_str()));
     html! {
-        ol class="phases" {
+        ol.phases.stopped[is_stopped] {
             @for steps in steps.chunk_by(|one, next| one.phase == next.phase) {
                 @let name = steps.first().map_or("", |step| &step.phase);
                 @let done = steps.iter().filter(|step| is_done(step)).count();
-                li.done[done == steps.len()].now[steps.iter().any(|step| in_progress(step))].failed[steps.iter().any(|step| step.is(StepState::Failed))] {
-                    strong { (name) } " " (done) " of " (steps.len())
+                li.done[done == steps.len()].now[steps.iter().any(|step| in_progress(step))].failed[stopped_phase == Some(name) || steps.iter().any(|step| step.is(StepState::Failed))] {
+                    strong { (name) } " " @if stopped_phase == Some(name) { "stopped at " } (done) " of " (steps.len())
                     @if let Some(took) = status.phases.iter().find(|phase| phase.name == name && !is_ending && status.over.is_empty()) { " · " (format::seconds(took.seconds)) }
                     (dots(steps))
                 }
             }
-            li.done[has_moved(status)].now[is_switching] {
+            li.done[has_moved(status)].now[is_switching].failed[stopped_after_steps && !stopped_at_finish] {
                 strong { "switchover" } " "
                 @if is_switching { "in progress" }
                 @else if has_moved(status) { "done" }
+                @else if stopped_after_steps { "stopped" }
                 @else if status.rehearsal { "not in a rehearsal" }
                 @else if status.traffic.as_ref().is_some_and(|traffic| traffic.switchovers > 0) { "rolled back" }
                 @else if status.is(OperationState::Waiting) { "your decision" }
                 @else { "not started" }
             }
-            li.done[status.is(OperationState::Finished)].now[status.is(OperationState::Finishing)] {
+            li.done[status.is(OperationState::Finished)].now[status.is(OperationState::Finishing)].failed[stopped_at_finish] {
                 strong { "finish" } " "
-                @if status.is(OperationState::Finished) { "done" } @else if is_ending { "in progress" } @else { "no rollback after it" }
+                @if status.is(OperationState::Finished) { "done" } @else if is_ending { "in progress" } @else if stopped_at_finish { "stopped" } @else { "no rollback after it" }
                 (dots(&retiring))
             }
         }

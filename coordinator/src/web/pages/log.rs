@@ -6,7 +6,7 @@ use pgleap_core::state::Operation;
 use pgleap_core::state::events::Event;
 use pgleap_proto::fleet::PageReply;
 
-use super::{Refresh, lines, page, time};
+use super::{Refresh, lines, linked, page, time};
 use crate::driver::LiveLine;
 use crate::web::login::Visitor;
 use crate::web::sentences::{capitalized, sentence};
@@ -47,7 +47,7 @@ pub(super) fn events<'a>(operation: &Operation, events: impl Iterator<Item = &'a
         ul class="rows" {
             @for event in events {
                 li {
-                    (time(&event.at.to_string())) " " (sentence(operation, event))
+                    (time(&event.at.to_string())) " " (linked(&sentence(operation, event)))
                     @if let Some((_, evidence)) = event.message.split_once('\n') { details { summary { "Details" } pre { (evidence) } } }
                 }
             }

@@ -1,5 +1,5 @@
-//! Renders pages from the status. `maud` escapes every text. A page works without its script, which only replaces
-//! the parts that have changed.
+//! Renders pages from the status. `maud` escapes every text. A page works without its script, which replaces the
+//! parts that have changed, moves the cursor of a chart, and copies commands.
 
 mod charts;
 mod checklist;
@@ -11,7 +11,11 @@ mod operation;
 mod pauses;
 mod question;
 mod report;
+mod scale;
 mod state;
+#[cfg(test)]
+mod tests;
+mod text;
 mod topology;
 
 use std::sync::Arc;
@@ -30,6 +34,8 @@ pub(super) use log::log;
 pub(super) use operation::operation;
 pub(super) use question::question;
 pub(super) use report::{report, report_file};
+pub(super) use text::error_code;
+use text::{command, linked, next_commands, prose};
 
 use super::actions::{Action, situation};
 use super::login::Visitor;
@@ -72,8 +78,8 @@ fn page(title: &str, visitor: Option<&Visitor>, refresh: Refresh, main: Markup) 
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) " · pgleap" }
                 link rel="stylesheet" href="/page.css";
+                script type="module" src="/page.js" data-live[refresh == Refresh::Live] {}
                 @if refresh == Refresh::Live {
-                    script type="module" src="/page.js" {}
                     noscript { meta http-equiv="refresh" content="15"; }
                 }
             }
@@ -155,15 +161,6 @@ fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Markup {
     html! {
         input type="hidden" name="token" value=(visitor.form_token);
         input type="hidden" name="situation" value=(situation(status));
-    }
-}
-
-/// A message, with the parts in backticks as code.
-fn prose(text: &str) -> Markup {
-    html! {
-        @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 1 { code { (part) } } @else { (part) }
-        }
     }
 }
 

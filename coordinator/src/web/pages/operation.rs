@@ -15,7 +15,7 @@ use super::log::events;
 use super::pauses::pauses;
 use super::state::{Health, badge, explanation, needs_attention, words};
 use super::topology::topology;
-use super::{Cluster, Refresh, button, lines, page, path, prose};
+use super::{Cluster, Refresh, button, lines, linked, next_commands, page, path, prose};
 use crate::web::actions::{Action, has_moved, majors};
 use crate::web::login::Visitor;
 use crate::web::sentences::is_notable;
@@ -71,7 +71,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
     let can_shift_reads = Action::next_move(status).is_some()
         && status.traffic.as_ref().is_some_and(|traffic| !traffic.balancers.is_empty());
     html! {
-        section.attention[needs_attention(status)] {
+        section.attention[needs_attention(status)].stopped[status.is(OperationState::Stopped)] {
             h2 {
                 @if status.is(OperationState::Stopped) { "The upgrade has stopped. " }
                 @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0) }
@@ -89,7 +89,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     @if let Some(held) = format::held_clients(&switchover.clients) { p { strong { "Clients " (held) } } }
                 }
                 @for problem in status.problems.iter().filter(|one| !status.reason.starts_with(&one.message) && !is_blocker(&one.message)) {
-                    p { strong { "Also: " } (with_code(&problem.message, &problem.code)) " " span class="dim" { (prose(&problem.cure)) } }
+                    p { strong { "Also: " } (linked(&with_code(&problem.message, &problem.code))) " " span class="dim" { (prose(&problem.cure)) } }
                 }
                 @for one in status.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
                     p { strong { "Database " (one.name) ": " } (one.description) }
@@ -108,7 +108,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     li { (button(visitor, status, action, action == Action::Switchover && needs_dry_run)) }
                 }
             }
-            p class="dim" { @if !status.next.is_empty() { code { (status.next) } } }
+            div class="next" { (next_commands(&status.next)) }
         }
     }
 }

@@ -46,8 +46,26 @@ pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverRep
                 " " span class="dim" { (one.by) }
             }
             (bar(one.pause_ms, &one.timings))
+            @if let Some(text) = discrepancy(one) { p class="dim" { (text) } }
         }
     }
+}
+
+/// Why the parts do not add up to the time that clients waited. `None`: they do, except for rounding.
+fn discrepancy(one: &LastSwitchover) -> Option<String> {
+    let sum = parts(&one.timings).last().map(|part| part.from + part.ms)?;
+    let reason = if one.pause_ms < 0.0 {
+        "How long clients waited was not measured."
+    } else if (sum - one.pause_ms).abs() < 1.0 || duration(sum) == duration(one.pause_ms) {
+        return None;
+    } else if sum > one.pause_ms {
+        "They are timed at the coordinator, and include its calls to the agents before and after clients wait."
+    } else if one.tries > 1 {
+        "They cover the last attempt, and the wait covers all attempts."
+    } else {
+        "Clients also waited outside the parts that the coordinator timed."
+    };
+    Some(format!("The parts add up to {}. {reason}", duration(sum)))
 }
 
 struct Part {
@@ -67,4 +85,27 @@ fn parts(timings: &[Timing]) -> impl Iterator<Item = Part> {
 
 fn duration(ms: f64) -> String {
     format::seconds(ms / 1000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_agree_with_the_total_or_are_explained() {
+        let explain = |pause_ms, tries| {
+            let timings =
+                ["arm", "pause", "resume"].map(|name| Timing { name: name.into(), us: 50_000 }).into();
+            discrepancy(&LastSwitchover { pause_ms, tries, timings, ..Default::default() })
+        };
+        assert_eq!(explain(100.4, 1), None);
+        for (ms, tries, words) in [
+            (60.0, 1, "its calls"),
+            (300.0, 2, "all attempts"),
+            (300.0, 1, "outside"),
+            (-1.0, 1, "not measured"),
+        ] {
+            assert!(explain(ms, tries).unwrap().contains(words), "{words}");
+        }
+    }
 }

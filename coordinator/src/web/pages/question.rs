@@ -11,7 +11,7 @@ use tonic::Status;
 use super::checklist::{checklist, clients, consent};
 use super::data::differences;
 use super::pauses::pauses;
-use super::{Cluster, Refresh, hidden_fields, lines, page, path};
+use super::{Cluster, Refresh, hidden_fields, lines, linked, page, path};
 use crate::web::actions::{Action, acceptable};
 use crate::web::login::Visitor;
 use crate::web::perform::{Findings, Form};
@@ -47,7 +47,7 @@ pub(in crate::web) fn question(
         h1 { (status.cluster) ": " (label) "?" }
         @if !refusal.is_empty() {
             section class="attention" role="alert" {
-                pre { (refusal) }
+                pre { (linked(&refusal)) }
                 @if let Some(dry_run) = dry_run { (lines(&dry_run.evidence)) }
             }
         }

@@ -22,6 +22,7 @@ pub(super) fn topology(cluster: &Cluster) -> Markup {
     let (health, tone) = match status.state() {
         Some(OperationState::Switching) => ("changing direction", "busy"),
         _ if status.traffic.is_some() => Health::of(status).words_and_tone(),
+        Some(OperationState::Stopped) => ("setup stopped", "bad"),
         _ if operation.phase() >= Some(Phase::Replicate) => ("being set up", "idle"),
         _ => ("not started yet", "idle"),
     };
@@ -39,10 +40,11 @@ pub(super) fn topology(cluster: &Cluster) -> Markup {
                     @if side == writer { span class="flow busy" { "writes" } }
                     @if balancers.is_empty() && side == writer { span class="flow" { "reads" } }
                     @for one in balancers {
-                        @let share = if side == Side::New { one.effective } else { 100 - one.effective };
-                        @if one.effective < 0 || share > 0 {
+                        @let on_new = if one.effective < 0 { i32::from(operation.traffic.reads) } else { one.effective };
+                        @let share = if side == Side::New { on_new } else { 100 - on_new };
+                        @if share > 0 {
                             span class="flow" {
-                                @if one.effective < 0 { "reads unknown" } @else { (share) "% of reads" }
+                                (share) "% of reads" @if one.effective < 0 { " requested, not confirmed" }
                                 @if balancers.len() > 1 { " (" (one.name) ")" }
                             }
                         }

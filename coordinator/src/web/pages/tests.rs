@@ -1,0 +1,216 @@
+//! Whole pages with an hour's history. If `PGLEAP_TEST_PAGES` names a directory, they are saved there.
+
+use std::path::PathBuf;
+
+use pgleap_core::check::testing::movable;
+use pgleap_core::plan::{Phase, build};
+use pgleap_core::state::samples::envelope;
+use pgleap_core::state::sessions::Session;
+use pgleap_core::state::{Command, Position, State, traffic};
+use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, StepStatus, TrafficStatus};
+use pgleap_proto::traffic::{ApplyRate, Timing};
+
+use super::*;
+use crate::history::Series;
+
+const START: i64 = 1_800_000_240;
+/// Seconds after the start, target, and pause in microseconds. The latest is first.
+const SWITCHOVERS: [(i64, Side, u64); 2] = [(2700, Side::Old, 71_000), (1500, Side::New, 84_000)];
+
+fn timestamp(second: i64) -> Timestamp {
+    Timestamp::from_second(START + second).unwrap()
+}
+
+fn value(series: Series, second: i64) -> f64 {
+    let noise = (second * second * (series as i64 + 7) % 1009) as f64 / 1009.0;
+    let load = 1.0 + 0.2 * (second as f64 / 400.0).sin() + 0.2 * noise;
+    let backlog = (1.0 - (second - 700).abs() as f64 / 150.0).max(0.0);
+    match series {
+        Series::LagBytes => 2e5 * noise + 3e6 * backlog,
+        Series::LagSeconds => 0.08 * noise + 1.2 * backlog,
+        Series::Written | Series::Applied => 2.4e6 * load,
+        Series::RetainedWal => 3e7 * load + 3e6 * backlog,
+        Series::FreeDisk => 58e9 - 4e5 * second as f64,
+        Series::Transactions => 1800.0 * load,
+        Series::Latency => 0.0024 * load,
+        Series::Waiting => 0.03 * noise,
+    }
+}
+
+fn before_switchover() -> Cluster {
+    let case = movable();
+    let plan = build(&case.cluster, &case.facts, "ledger-1", "pgleap_aaaaaa").unwrap();
+    let steps = Vec::from_iter(plan.steps.iter().map(|step| StepStatus {
+        id: step.id.clone(),
+        phase: step.phase.to_string(),
+        host: step.host.clone(),
+        title: step.title.clone(),
+        state: if step.phase == Phase::Retire { "pending" } else { "done" }.into(),
+        remaining_seconds: -1.0,
+        ..Default::default()
+    }));
+    let topology = plan.traffic_topology();
+    let mut state = State::default();
+    let start = Command::StartOperation { id: "ledger-1".into(), plan: plan.into(), generation: 0 };
+    state.apply(Position { index: 1, term: 1 }, &envelope(START.unsigned_abs(), start)).unwrap();
+    Cluster {
+        status: OperationStatus {
+            cluster: "ledger".into(),
+            old_major: 15,
+            new_major: 18,
+            steps_total: steps.len() as u32,
+            steps,
+            idle: true,
+            ..Default::default()
+        },
+        operation: state.operations.get("ledger-1").cloned(),
+        topology,
+        neighbors: Some(Neighbors::default()),
+        samples: (0..=3600)
+            .step_by(5)
+            .map(|at| Sample::new(START + at, |series| Some(value(series, at))))
+            .collect(),
+        now: timestamp(3600),
+    }
+}
+
+fn healthy() -> Cluster {
+    let mut cluster = before_switchover();
+    let operation = Arc::make_mut(cluster.operation.as_mut().unwrap());
+    let topology = cluster.topology.as_ref().unwrap();
+    let nodes = topology.nodes.iter().map(|(side, at)| NodeStatus {
+        name: at.what.name.clone(),
+        side: side.to_string(),
+        role: if topology.leader(*side).what.name == at.what.name { "leader" } else { "standby" }.into(),
+        lag_bytes: 40_000,
+        lag_ms: 20,
+        ..Default::default()
+    });
+    let mut shown = TrafficStatus {
+        writer: "old".into(),
+        switchovers: 2,
+        nodes: nodes.collect(),
+        max_lag_bytes: operation.plan.traffic.max_lag_bytes,
+        ..Default::default()
+    };
+    let parts = [
+        ("pause", 18),
+        ("fence", 14),
+        ("settle", 16),
+        ("seal", 8),
+        ("decide", 5),
+        ("lead", 13),
+        ("resume", 10),
+    ];
+    let timings = parts.map(|(name, ms)| Timing { name: name.into(), us: ms * 1000 });
+    for (at, to, us) in SWITCHOVERS {
+        operation.traffic.earlier.push(Arc::new(traffic::LastSwitchover {
+            to,
+            decided: true,
+            at: timestamp(at),
+            by: String::new(),
+            tries: 1,
+            reason: Default::default(),
+            evidence: Vec::new(),
+            pause_us: Some(us),
+            longest_us: Some(us),
+            timings: timings.to_vec(),
+            notes: Vec::new(),
+        }));
+        shown.earlier.push(LastSwitchover {
+            to: to.to_string(),
+            decided: true,
+            at: timestamp(at).to_string(),
+            pause_ms: us as f64 / 1000.0,
+            timings: timings.to_vec(),
+            ..Default::default()
+        });
+        cluster.samples[at as usize / 5] = Sample::new(START + at, |series| {
+            Some(if series == Series::Waiting { us as f64 / 6e4 } else { value(series, at) })
+        });
+    }
+    cluster.status.traffic = Some(shown);
+    cluster.status.state = "waiting".into();
+    cluster.status.next = "pgleap switchover ledger   (or undo everything: pgleap cancel ledger)".into();
+    cluster.status.apply_rates = vec![ApplyRate {
+        database: "shop".into(),
+        rows_per_second: 5200,
+        peak_rows_per_second: 9100,
+        headroom: Some(20.0),
+        ..Default::default()
+    }];
+    cluster
+}
+
+fn visitor() -> Visitor {
+    Visitor::of(&Session { name: "alice".into(), operator: true, ends: Timestamp::MAX }, "")
+}
+
+/// Saves the page as one file, and asserts how often it contains each text.
+fn check(name: &str, PageReply { html, .. }: PageReply, expected: &[(&str, usize)]) {
+    if let Some(directory) = std::env::var_os("PGLEAP_TEST_PAGES").map(PathBuf::from) {
+        let file = html
+            .replace(" data-live", "")
+            .replace(
+                r#"<link rel="stylesheet" href="/page.css">"#,
+                concat!("<style>", include_str!("../page.css"), "</style>"),
+            )
+            .replace(r#" src="/page.js">"#, concat!(">", include_str!("../page.js")));
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(directory.join(format!("{name}.html")), file).unwrap();
+    }
+    assert!(!html.contains(" style="), "the content security policy forbids inline styles");
+    for (text, count) in expected {
+        assert_eq!(html.matches(text).count(), *count, "{name}: {text}");
+    }
+}
+
+#[test]
+fn healthy_page_has_labelled_charts() {
+    let expected = [
+        (">rolled back, healthy<", 1),
+        (">to 18 ▸</text>", 8),
+        (">to 15 ▸</text>", 8),
+        (">08:30</text>", 8),
+        (">60 GB</text>", 1),
+        (">40 MB</text>", 1),
+        ("Waiting clients, highest value: 1.4", 1),
+        ("The parts add up to 84 ms", 1),
+        ("can apply at least 20 times", 1),
+    ];
+    check("healthy", operation(&visitor(), &healthy(), ""), &expected);
+}
+
+#[test]
+fn chosen_range_is_shown_in_full() {
+    check(
+        "six-hours",
+        operation(&visitor(), &healthy(), "6h"),
+        &[(">04:00</text>", 8), (">to 18 ▸</text>", 8)],
+    );
+}
+
+#[test]
+fn stopped_page_looks_stopped() {
+    let mut cluster = before_switchover();
+    let status = &mut cluster.status;
+    status.state = "stopped".into();
+    status.reason = "could not connect to HAProxy: connection refused".into();
+    status.code = "PGL-2129".into();
+    status.next = "pgleap retry ledger   (or undo everything: pgleap cancel ledger)".into();
+    let balancers = vec![BalancerStatus { effective: -1, ..Default::default() }];
+    status.traffic = Some(TrafficStatus { balancers, ..Default::default() });
+    let expected = [
+        (r#"class="phases stopped""#, 1),
+        (r#"failed"><strong>"#, 1),
+        (r#"href="/codes/PGL-2129""#, 1),
+        ("<code>pgleap retry ledger</code><button", 1),
+        ("<code>pgleap cancel ledger</code><button", 1),
+        ("100% of reads requested, not confirmed", 1),
+    ];
+    check("stopped-after-steps", operation(&visitor(), &cluster, ""), &expected);
+    cluster.status.steps.iter_mut().rfind(|step| step.state == "done").unwrap().state = "failed".into();
+    check("stopped", operation(&visitor(), &cluster, ""), &expected);
+    check("code", error_code(&visitor(), "PGL-2129").unwrap(), &[("no code of its own", 1)]);
+    assert!(error_code(&visitor(), "PGL-0").is_none());
+}
