@@ -100,6 +100,15 @@ async fn alert_is_repeated_while_its_condition_lasts() {
 }
 
 #[test]
+fn event_outlasts_the_default_group_interval_of_alertmanager() {
+    let receiver = NotifySpec { format: NotifyFormat::Alertmanager, ..Default::default() };
+    for (index, end) in [(Some(1), "1970-01-01T00:15:00Z"), (None, "1970-01-01T00:03:00Z")] {
+        let notification = Notification { index, ..Default::default() };
+        assert_eq!(body::of(&receiver, &notification, jiff::Timestamp::UNIX_EPOCH)[0]["endsAt"], end);
+    }
+}
+
+#[test]
 fn table_name_mentions_nobody_in_slack() {
     let notification = Notification { text: "<!channel> &lt;".into(), ..Default::default() };
     let body = body::of(&NotifySpec::default(), &notification, notification.at);
