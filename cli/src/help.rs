@@ -96,6 +96,44 @@ mod tests {
         }
     }
 
+    /// The help of a command and its subcommands, without the options that all commands have.
+    fn reference(path: &str, subcommands: Vec<&Command>) -> String {
+        let arguments = path.split(' ').chain(["--help"]);
+        let help = command().term_width(100).try_get_matches_from(arguments).unwrap_err().to_string();
+        let mut heading = "";
+        let mut lines: Vec<&str> = Vec::new();
+        for line in help.lines().map(str::trim_end) {
+            if line.starts_with(char::is_alphabetic) {
+                heading = line;
+            }
+            if line.starts_with("  ") {
+                lines.pop_if(|last| last.is_empty());
+            }
+            if heading != "Global options:" && !line.contains("-h, --help") && !line.contains("  Print help")
+            {
+                lines.push(line);
+            }
+        }
+        let help = lines.join("\n");
+        let help = help.trim_end().trim_end_matches("\n\nOptions:");
+        let mut text = format!("\n## {path}\n```text\n{help}\n```\n");
+        for one in subcommands.into_iter().filter(|one| !one.is_hide_set()) {
+            text += &reference(&format!("{path} {}", one.get_name()), one.get_subcommands().collect());
+        }
+        text
+    }
+
+    #[test]
+    fn command_reference_is_current() {
+        let root = command();
+        let names = GROUPS.iter().flat_map(|(_, names)| names.iter());
+        let commands = reference("pgleap", names.map(|name| root.find_subcommand(name).unwrap()).collect());
+        let head = "# Command reference\n\n\
+            Generated from `--help` by `PGLEAP_UPDATE_GOLDEN=1 cargo test -p pgleap --lib command_reference`.\n\
+            The options of `pgleap` itself apply to every command. See also [values, errors and scripts](command-line.md).\n";
+        pgleap_core::golden::check("docs/commands.md", &format!("{head}{commands}"));
+    }
+
     #[test]
     fn help_lists_every_command_in_exactly_one_group() {
         let mut command = command();
