@@ -12,6 +12,7 @@ mod history;
 pub mod leading;
 mod names;
 mod notify;
+mod observations;
 pub mod pki;
 pub mod raft;
 pub mod serve;

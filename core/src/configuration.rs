@@ -47,6 +47,11 @@ pub fn settings(old: &[Item], new: &[Item]) -> Vec<String> {
     })
 }
 
+/// Like [`settings`], but with the differences that are expected.
+pub fn changed_settings(old: &[Item], new: &[Item]) -> Vec<String> {
+    differences(old, new, |_, _| true)
+}
+
 /// Patroni's dynamic configuration. The fleet file may make the new cluster synchronous.
 pub fn patroni(old: &[Item], new: &[Item]) -> Vec<String> {
     let is_synchronous = old.iter().any(|item| item.name == "synchronous_mode" && item.shown != "false");
@@ -108,6 +113,10 @@ mod tests {
             "work_mem:4MB jit=off changed:2 same:1 added=1 port=2 max_connections=200 max_locks_per_transaction=64",
         );
         assert_eq!(names(&settings(&old, &new)), ["app.key", "jit", "max_locks_per_transaction", "work_mem"]);
+        assert_eq!(
+            names(&changed_settings(&old, &new)).join(" "),
+            "added app.key jit max_connections max_locks_per_transaction port removed work_mem"
+        );
     }
 
     #[test]

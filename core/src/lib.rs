@@ -15,6 +15,7 @@ pub mod fleet;
 pub mod format;
 pub mod names;
 pub mod neighbors;
+pub mod observations;
 pub mod patroni;
 pub mod plan;
 pub mod state;

@@ -7,9 +7,11 @@ use tonic::Code;
 use super::tests::{events_until, start};
 use crate::testing::fixture::{Fixture, Serving};
 
+/// Without the observations for the report.
 async fn audit(fixture: &Fixture, serving: &Serving, request: AuditRequest) -> Vec<AuditEntry> {
     let mut client = fixture.client(serving, Role::Viewer).await;
-    client.audit(request).await.unwrap().into_inner().entries
+    let entries = client.audit(request).await.unwrap().into_inner().entries;
+    entries.into_iter().filter(|entry| entry.by != "coordinator").collect()
 }
 
 /// Result, person, verb, subject and count of each entry.
@@ -64,6 +66,8 @@ async fn actions_and_refusals_are_logged_and_survive_a_restart() {
         ("accepted", "operator alice", "cancel", operation.as_str(), 1),
     ];
     assert_eq!(summary(&all), expected);
+    let unfiltered = operator.audit(AuditRequest::default()).await.unwrap().into_inner().entries;
+    assert_eq!([unfiltered[4].verb.as_str(), unfiltered[5].verb.as_str()], ["versions", "findings"]);
     assert!(
         all[1].detail.contains("127.0.0.1")
             && all[1].reason.contains("viewer")

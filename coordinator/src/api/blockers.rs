@@ -56,7 +56,7 @@ struct Results {
 }
 
 impl Api {
-    /// Why writes cannot be switched to the subscriber. Changes nothing.
+    /// Why writes cannot be switched to the subscriber. Changes nothing on the clusters.
     ///
     /// If the primary that accepts writes cannot be inspected, that is the only blocker, because the other
     /// checks would fail for the same reason.

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use pgleap_core::format::blocker_lines;
+use pgleap_core::observations::before_switchover;
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
 use pgleap_proto::agent::{InspectRequest, NodeQuery, OnlyCopy, ServerFacts};
@@ -132,6 +133,11 @@ impl Api {
             // If the target cannot be inspected, the switchover fails when it prepares the target, and
             // reports the reason.
             let (source, target) = (source?, target.ok());
+            let new = target.as_ref().filter(|_| accepted.is_some() && to == Side::New);
+            if let Some(observation) = new.and_then(|new| before_switchover(&source, new)) {
+                crate::observations::record(&self.raft, &operation.plan.cluster, &operation.id, observation)
+                    .await;
+            }
             let (mut consents, mut gap) = (Vec::new(), None);
             if is_open(DIRECT_CLIENTS) && !topology.swaps_ports() {
                 consents.extend(self.direct_clients(topology, to, &source).await?);

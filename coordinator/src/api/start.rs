@@ -19,6 +19,7 @@ use crate::names::{new_id, new_tag};
 use crate::raft::ProposeError;
 use pgleap_core::check::{self, Unready, ready};
 use pgleap_core::fleet::{ClusterSpec, FleetSpec};
+use pgleap_core::observations::at_start;
 use pgleap_core::plan::{PlanError, build, present};
 use pgleap_core::state::{Admission, Command, NewOperation, Rejection, State};
 
@@ -68,7 +69,9 @@ impl Api {
         let id = new_id(&name);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
         let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
+        let observation = at_start(&check::View::new(cluster, &facts), &findings);
         drop((facts, permit));
+        crate::observations::record(&self.raft, &name, &id, observation).await;
         let warnings = BTreeSet::from_iter(
             findings.iter().filter(|one| one.severity() == Severity::Warning).map(|one| one.check.as_str()),
         );

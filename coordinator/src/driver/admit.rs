@@ -14,6 +14,7 @@ use crate::names::new_tag;
 use crate::raft::View;
 use pgleap_core::check::{self, ready};
 use pgleap_core::fleet;
+use pgleap_core::observations::at_start;
 use pgleap_core::plan::build;
 use pgleap_core::state::{Command, Status};
 
@@ -93,9 +94,8 @@ impl AdmissionTask {
             );
             return Some(Err(Diagnostic::new(unreachable_code(why), message)));
         }
-        if let Err(unready) =
-            ready(&check::run(cluster, &facts, &owners, self.context.raft.now()), queue.accept_warnings)
-        {
+        let findings = check::run(cluster, &facts, &owners, self.context.raft.now());
+        if let Err(unready) = ready(&findings, queue.accept_warnings) {
             let what = unready.what;
             return not_ready(
                 Diagnostic::unspecified(format!("the check found {what}")),
@@ -106,6 +106,8 @@ impl AdmissionTask {
         match build(cluster, &facts, &self.context.operation, &new_tag()) {
             Err(error) => not_ready(error.diagnostic(), "Fix the cause", Vec::new()),
             Ok(plan) => {
+                let observation = at_start(&check::View::new(cluster, &facts), &findings);
+                crate::observations::record(&self.context.raft, name, &id, observation).await;
                 let (operation, plan) =
                     (self.context.operation.clone(), Arc::new(plan.for_log(fleet.shared_hosts(cluster))));
                 Some(Ok(Command::Admit { operation, plan, generation: state.generation() }))

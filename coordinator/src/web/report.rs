@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use pgleap_core::format::{self, labelled};
+use pgleap_core::observations::{self, FINDINGS, SEPARATOR, SETTINGS, VERSIONS};
 use pgleap_core::state::Operation;
 use pgleap_core::state::audit::{ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, VALIDATED};
 use pgleap_core::state::events::{AGENT_EVENTS_KEPT, EVENTS_KEPT, Event, OF_AGENT};
@@ -21,6 +22,7 @@ pub(super) struct Report {
 }
 
 pub(super) const COLUMNS: [&str; 3] = ["Time (UTC)", "By", "Details"];
+pub(super) const PAUSES: &str = "Pauses";
 pub(super) const EMPTY: &str = "None recorded.";
 
 impl Report {
@@ -39,10 +41,20 @@ impl Report {
                 .events
                 .iter()
                 .filter(move |event| is_wanted(event))
-                .map(|event| (event.at, event.by.clone(), sentence(operation, event)))
+                .map(|event| (event.at, event.by.clone(), without_pause(operation, event)))
         };
-        let commands =
-            entries.iter().filter(|entry| ![CONSENT, DRY_RUN, VALIDATED].contains(&entry.note.verb.as_str()));
+        let observed = observations::recorded(audit, &operation.id);
+        let latest = |verb: &str| {
+            rows(observations::latest(&observed, verb).into_iter().flat_map(|entry| {
+                entry
+                    .note
+                    .detail
+                    .split(SEPARATOR)
+                    .map(move |line| (entry.at, entry.by.clone(), line.to_owned()))
+            }))
+        };
+        let results = [[CONSENT, DRY_RUN, VALIDATED], observations::VERBS].concat();
+        let commands = entries.iter().filter(|entry| !results.contains(&entry.note.verb.as_str()));
         let accepts = |event: &Event| {
             event.kind == "abandoned" || event.kind == "switchover" && event.message.contains("; accepted: ")
         };
@@ -62,6 +74,9 @@ impl Report {
         summary.extend(
             (!operation.is_active()).then(|| ("Ended", format!("{} UTC", utc(operation.status_since)))),
         );
+        let mut versions = Vec::from_iter(recorded(VERSIONS).map(|(_, _, text)| text));
+        versions.dedup();
+        summary.extend((!versions.is_empty()).then(|| ("Versions", versions.join("; "))));
         if let Some(topology) = plan.traffic_topology() {
             let nodes = topology
                 .nodes
@@ -90,14 +105,10 @@ impl Report {
             ),
             summary,
             tables: vec![
-                (
-                    "Pauses",
-                    rows(
-                        pauses(operation).chain(
-                            recorded(DRY_RUN).map(|(at, by, text)| (at, by, format!("Dry run {text}"))),
-                        ),
-                    ),
-                ),
+                (PAUSES, rows(pauses(operation))),
+                ("Dry runs", rows(recorded(DRY_RUN).map(|(at, by, text)| (at, by, capitalized(&text))))),
+                ("Findings", latest(FINDINGS)),
+                ("Changed settings", latest(SETTINGS)),
                 ("Validation", rows(validations(operation).chain(recorded(VALIDATED)))),
                 ("Consents", rows(recorded(CONSENT).chain(events(accepts)))),
                 ("Timeline", rows(events(is_notable).chain(phases(operation)))),
@@ -146,8 +157,23 @@ fn pauses(operation: &Operation) -> impl Iterator<Item = Line> {
         let pause = one.pause_us.map_or("the pause was not measured".to_owned(), |us| {
             format!("clients waited {}", format::seconds(us as f64 / 1e6))
         });
-        (one.at, one.by.clone(), format!("{result} to the {} cluster: {pause}", one.to))
+        let longest = one
+            .longest_us
+            .filter(|_| one.longest_us < one.pause_us)
+            .map_or(String::new(), |us| format!(", at most {} at a time", format::seconds(us as f64 / 1e6)));
+        (one.at, one.by.clone(), format!("{result} to the {} cluster: {pause}{longest}", one.to))
     })
+}
+
+/// Omits the pause if [`pauses`] has it, which has only the latest switchovers.
+fn without_pause(operation: &Operation, event: &Event) -> String {
+    let text = sentence(operation, event);
+    match text.split_once(';') {
+        Some((result, _)) if event.kind == "switched" && pauses(operation).any(|line| line.0 == event.at) => {
+            format!("{result}.")
+        }
+        _ => text,
+    }
 }
 
 /// Those of the steps. A step has only the output of its latest success.

@@ -29,7 +29,7 @@ pub const VALIDATED: &str = "validated";
 /// The verb of the result of a dry run.
 pub const DRY_RUN: &str = "dry run";
 /// Longest text of an entry; longer ones are cut.
-const TEXT_BYTES: usize = 400;
+pub(crate) const TEXT_BYTES: usize = 400;
 /// How many of the newest refusals are searched for an entry to add to.
 const MERGE_SEARCH_DEPTH: usize = 200;
 

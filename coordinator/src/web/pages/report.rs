@@ -7,7 +7,7 @@ use super::charts::charts;
 use super::pauses::pauses;
 use super::{Cluster, Refresh, page};
 use crate::web::login::Visitor;
-use crate::web::report::{COLUMNS, EMPTY, Report};
+use crate::web::report::{COLUMNS, EMPTY, PAUSES, Report};
 
 pub(in crate::web) fn report(visitor: &Visitor, report: &Report, cluster: &Cluster) -> PageReply {
     let main = html! {
@@ -35,12 +35,14 @@ pub(in crate::web) fn report_file(report: &Report, cluster: &Cluster) -> String 
 }
 
 fn contents(report: &Report, cluster: &Cluster) -> Markup {
+    let has_bars = cluster.status.traffic.as_ref().is_some_and(|traffic| traffic.last.is_some());
+    let tables = report.tables.iter().filter(|(heading, _)| !has_bars || *heading != PAUSES);
     html! {
         h1 { (report.title) }
         section { dl { @for (name, value) in &report.summary { dt { (name) } dd { (value) } } } }
         section { (charts(cluster, None)) }
         section { (pauses(&cluster.status, None)) }
-        @for (heading, rows) in &report.tables {
+        @for (heading, rows) in tables {
             section {
                 h2 { (heading) }
                 @if rows.is_empty() { p class="dim" { (EMPTY) } } @else {

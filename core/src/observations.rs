@@ -1,0 +1,132 @@
+//! What a report needs from the servers, which may be gone when it is written. It is kept in the audit log.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use pgleap_proto::agent::{ConfigurationItem, ServerFacts};
+use pgleap_proto::fleet::Finding;
+use pgleap_proto::fleet::finding::Severity;
+
+use crate::check::View;
+use crate::configuration;
+use crate::state::audit::{Audit, Entry, TEXT_BYTES};
+
+/// The verb of the minor versions. Every observation starts with them.
+pub const VERSIONS: &str = "versions";
+/// The verb of the findings of the check.
+pub const FINDINGS: &str = "findings";
+/// The verb of the settings that differ.
+pub const SETTINGS: &str = "settings";
+/// All of these verbs.
+pub const VERBS: [&str; 3] = [VERSIONS, FINDINGS, SETTINGS];
+/// Separates the lines that share an entry.
+pub const SEPARATOR: &str = " | ";
+/// The entries for one list. The whole fleet shares the audit log.
+const MAX_ENTRIES: usize = 8;
+
+/// The verbs and details of consecutive audit entries.
+pub type Observation = Vec<(&'static str, String)>;
+
+/// The versions of all nodes, and the findings by severity.
+pub fn at_start(view: &View<'_>, findings: &[Finding]) -> Observation {
+    let old = view.old.iter().filter_map(|node| Some(node.server()?.version_num));
+    let new = view.new.iter().filter_map(|node| Some(node.node?.binaries.as_ref()?.version_num));
+    let mut findings = Vec::from_iter(findings.iter().filter(|one| one.severity() != Severity::Ok));
+    findings.sort_by_key(|one| Reverse(one.severity));
+    let lines = Vec::from_iter(findings.iter().map(|one| {
+        let severity = one.severity().as_str_name().to_lowercase();
+        format!("{severity} {} ({}): {}", one.check, one.subject, one.message)
+    }));
+    packed(format!("{} to {} at the start", releases(old), releases(new)), FINDINGS, &lines)
+}
+
+/// The versions of the primaries, and their different settings. None: an agent did not report its settings.
+pub fn before_switchover(old: &ServerFacts, new: &ServerFacts) -> Option<Observation> {
+    let lines = configuration::changed_settings(settings(old)?, settings(new)?);
+    let [old, new] = [old, new].map(|server| releases([server.version_num]));
+    Some(packed(format!("{old} to {new} at the check for a switchover"), SETTINGS, &lines))
+}
+
+/// The entries of all observations of an operation, oldest first.
+pub fn recorded<'a>(audit: &'a Audit, operation: &str) -> Vec<&'a Entry> {
+    let accepted = audit.entries().map(|entry| &**entry).filter(|entry| entry.note.refused.is_none());
+    accepted
+        .filter(|entry| entry.note.subject == operation && VERBS.contains(&entry.note.verb.as_str()))
+        .collect()
+}
+
+/// The entries with this verb of the latest observation that has any.
+pub fn latest<'a>(recorded: &[&'a Entry], verb: &str) -> Vec<&'a Entry> {
+    let mut runs = recorded.chunk_by(|one, next| one.note.verb == next.note.verb);
+    runs.rfind(|run| run[0].note.verb == verb).unwrap_or_default().to_vec()
+}
+
+fn settings(server: &ServerFacts) -> Option<&[ConfigurationItem]> {
+    let part = server.configuration.as_ref()?.settings.as_ref()?;
+    part.error.is_empty().then_some(part.items.as_slice())
+}
+
+fn releases(numbers: impl IntoIterator<Item = u32>) -> String {
+    let distinct = BTreeSet::from_iter(numbers).into_iter();
+    Vec::from_iter(distinct.map(|number| format!("{}.{}", number / 10_000, number % 10_000))).join(" and ")
+}
+
+fn packed(versions: String, verb: &'static str, lines: &[String]) -> Observation {
+    let mut details: Vec<String> = Vec::new();
+    for (index, line) in lines.iter().enumerate() {
+        if let Some(last) =
+            details.last_mut().filter(|last| last.len() + SEPARATOR.len() + line.len() <= TEXT_BYTES)
+        {
+            last.extend([SEPARATOR, line.as_str()]);
+        } else if details.len() < MAX_ENTRIES {
+            details.push(line.clone());
+        } else {
+            details.push(format!("and {} more", lines.len() - index));
+            break;
+        }
+    }
+    details.extend(lines.is_empty().then(|| "none".to_owned()));
+    std::iter::once((VERSIONS, versions)).chain(details.into_iter().map(|detail| (verb, detail))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::testing::healthy;
+    use crate::state::audit::Note;
+
+    #[test]
+    fn start_has_each_minor_version_and_warnings_first() {
+        let mut case = healthy();
+        case.server(1).version_num = 150_002;
+        let findings = [Severity::Ok, Severity::Note, Severity::Warning].map(|severity| Finding {
+            severity: severity.into(),
+            check: "c".into(),
+            subject: "s".into(),
+            message: "m".into(),
+            ..Finding::default()
+        });
+        let observation = at_start(&View::new(&case.cluster, &case.facts), &findings);
+        assert!(observation[0].1.starts_with("15.2 and 15.19 to 18."), "{observation:?}");
+        assert_eq!(observation[1].1, "warning c (s): m | note c (s): m");
+    }
+
+    #[test]
+    fn long_list_says_how_much_is_omitted() {
+        let observation = packed(String::new(), SETTINGS, &vec!["x".repeat(150); 100]);
+        assert!(observation.iter().all(|(_, detail)| detail.len() <= TEXT_BYTES));
+        assert_eq!(observation.last().unwrap().1, "and 84 more");
+    }
+
+    #[test]
+    fn corrected_setting_is_not_reported() {
+        let (mut audit, lines) = (Audit::default(), ["work_mem".to_owned()]);
+        for (operation, count) in [("a", 1), ("a", 0), ("b", 1)] {
+            for (verb, detail) in packed(String::new(), SETTINGS, &lines[..count]) {
+                audit.record(1, jiff::Timestamp::UNIX_EPOCH, "", "", Note::new(verb, "", operation, detail));
+            }
+        }
+        let entries = latest(&recorded(&audit, "a"), SETTINGS);
+        assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.note.detail.as_str())), ["none"]);
+    }
+}
