@@ -218,3 +218,23 @@ fn lending_and_removing_paths_read_no_unrelated_function() {
         crate::ddl::run_locally(&pair, Side::New, &check);
     });
 }
+
+#[test]
+fn lent_search_path_survives_unrelated_names_and_statements() {
+    scenario("replay::lent_search_path_survives_unrelated_names_and_statements", async || {
+        let pair = Pair::new(15, 18).await;
+        for statement in [
+            "CREATE SCHEMA a CREATE TABLE email (id int PRIMARY KEY)",
+            "CREATE SCHEMA b CREATE TABLE email (id int PRIMARY KEY)",
+            "CREATE SCHEMA util; CREATE FUNCTION util.clean(text) RETURNS text IMMUTABLE RETURN lower($1)",
+            "CREATE SCHEMA lent; CREATE FUNCTION lent.ok(email text) RETURNS bool LANGUAGE plpgsql \
+             AS $$ BEGIN RETURN clean(email) <> ''; END $$",
+            "CREATE TABLE lent.m (v text PRIMARY KEY CHECK (lent.ok(v)))",
+            "SET search_path = util; INSERT INTO lent.m VALUES ('a')",
+        ] {
+            pair.old.sql("app", statement);
+            arrived(&pair, Side::Old, statement);
+        }
+        assert_eq!(pair.new.sql("app", "TABLE lent.m"), "a\n");
+    });
+}

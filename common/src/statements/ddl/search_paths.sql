@@ -29,13 +29,15 @@ BEGIN
 END $$;
 
 -- Whether a function's text names a user's object without its schema, or calls a function that might. It is false if
--- several other schemas have such a name, because each caller may then mean another object.
-CREATE FUNCTION {schema}.needs_path(body text, own_schema oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+-- several other schemas have such a name and `path` has one of them, because each caller may then mean another object.
+CREATE FUNCTION {schema}.needs_path(body text, own_schema oid, path text)
+RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN (
     SELECT bool_and(is_clear) IS TRUE
     FROM (
-      SELECT is_qualified OR bool_or(namespace = own_schema) OR count(DISTINCT namespace) = 1
+      SELECT CASE WHEN is_qualified OR bool_or(namespace = own_schema) OR count(DISTINCT namespace) = 1 THEN true
+        WHEN bool_or(strpos(', ' || path, format(', %s, ', namespace::regnamespace)) > 0) THEN false END
       FROM (
           SELECT DISTINCT m[1] = '.', {schema}.unquoted(m[2])
           FROM regexp_matches(body, '(\.?)((?:"[^"]*")+|(?:[\w$]|[^[:ascii:]])+|[-+*/<>=~!@#%^&|`?]+)', 'g') AS m
@@ -74,8 +76,8 @@ BEGIN
 END $$;
 
 -- The trusted ones of these schemas: the function's own, those in the path of its owner's last statement that names it,
--- and those in the owner's default path. `entry` is not in table ddl yet.
-CREATE FUNCTION {schema}.path_for(of_name text, own_schema oid, owner oid, entry {schema}.ddl)
+-- those in the owner's default path, and any that alone has a function that it calls. `entry` is not in table ddl yet.
+CREATE FUNCTION {schema}.path_for(of_name text, body text, own_schema oid, owner oid, entry {schema}.ddl)
 RETURNS text LANGUAGE sql STABLE AS $$
   WITH path(rank, list, role) AS (
     SELECT 1, quote_ident(nspname), NULL::name FROM pg_namespace WHERE oid = own_schema
@@ -99,13 +101,21 @@ RETURNS text LANGUAGE sql STABLE AS $$
         ),
         '"$user", public'),
       pg_get_userbyid(owner)
+    UNION ALL
+    SELECT 4, (
+      SELECT min(pronamespace)::regnamespace::text FROM pg_proc WHERE proname = word
+      HAVING count(DISTINCT pronamespace) = 1
+    ), NULL
+    FROM regexp_matches(body, '(\.?)("[^"]+"|(?:[\w$]|[^[:ascii:]])+)\s*\(', 'g') AS m, {schema}.unquoted(m[2]) AS word
+    WHERE m[1] = ''
   )
-  SELECT string_agg(quote_ident(nspname), ', ' ORDER BY first) || ', pg_temp, pg_pgleap'
+  SELECT string_agg(quote_ident(nspname), ', ' ORDER BY first, nspname) || ', pg_temp, pg_pgleap'
   FROM (
     SELECT nspname, min(ARRAY[rank, at])
     FROM path CROSS JOIN regexp_matches(list, '(?:"[^"]*")+|[^,\s]+', 'g') WITH ORDINALITY AS element(m, at)
       JOIN pg_namespace n ON nspname = coalesce(nullif({schema}.unquoted(m[1]), '$user'), role)
-    WHERE nspname !~ '^pg_' GROUP BY nspname HAVING {schema}.is_trusted_schema(min(n.oid), owner)
+    WHERE nspname !~ '^pg_' AND {schema}.is_replicated(nspname)
+    GROUP BY nspname HAVING {schema}.is_trusted_schema(min(n.oid), owner)
   ) AS schemas(nspname, first)
 $$;
 
@@ -189,6 +199,7 @@ DECLARE
   object text := lower(substring(split_part(entry.facts ->> 'object', '(', 1) FROM '([^."]*)"?$'));
   candidates oid[];
   one record;
+  path text;
 BEGIN
   IF noted IS NULL THEN
     candidates := ARRAY(SELECT oid FROM pg_proc WHERE oid >= 16384 AND prolang > 13);
@@ -209,8 +220,10 @@ BEGIN
   LOOP
     CONTINUE WHEN NOT {schema}.is_replicated(one.pronamespace::regnamespace::text);
     PERFORM {schema}.note_function('row functions', one.id);
-    PERFORM {schema}.set_path(one.id, CASE WHEN {schema}.needs_path(one.prosrc, one.pronamespace)
-      THEN {schema}.path_for(one.proname, one.pronamespace, one.proowner, entry) END);
+    path := CASE WHEN {schema}.needs_path(one.prosrc, one.pronamespace, '')
+      THEN {schema}.path_for(one.proname, one.prosrc, one.pronamespace, one.proowner, entry) END;
+    PERFORM {schema}.set_path(one.id,
+      CASE WHEN path IS NOT NULL AND {schema}.needs_path(one.prosrc, one.pronamespace, path) THEN path END);
   END LOOP;
 END $$;
 
