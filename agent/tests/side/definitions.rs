@@ -208,6 +208,9 @@ fn comments_on_parts_of_a_table_and_the_access_method_of_a_partitioned_one_are_c
                 );
                 pair.new.sql("app", &format!("{HERE} COMMENT ON {object} IS 'new'"));
             }
+            let failed_build = "CREATE INDEX failed ON c (v); \
+                UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'failed'::regclass";
+            pair.old.sql("app", &format!("{HERE} {failed_build}"));
             assert_eq!(found(&pair).await, [""; 0]);
             pair.new.sql("app", &format!("{HERE} ALTER TABLE parted SET ACCESS METHOD other"));
             let found = found(&pair).await;

@@ -119,7 +119,7 @@ LEFT JOIN pg_description d ON d.classoid = k.tableoid AND d.objoid = k.oid
 LEFT JOIN pg_description x ON x.classoid = 'pg_class'::regclass AND x.objoid = k.conindid AND k.contype <> 'f'
 WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0 ORDER BY k.conname",
     },
-    // A constraint stands for its index.
+    // A constraint stands for its index. Like pg_dump, this omits what a failed concurrent build has left.
     Query {
         what: "indexes",
         aspects: &["definition", "valid", "comment"],
@@ -128,7 +128,8 @@ WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0
   CASE WHEN NOT i.indisvalid THEN 'INVALID' END, 'COMMENT ' || quote_literal(d.description)
 FROM r JOIN pg_index i ON i.indrelid = r.oid JOIN pg_class x ON x.oid = i.indexrelid
 LEFT JOIN pg_description d ON d.classoid = x.tableoid AND d.objoid = x.oid
-WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u', 'x')) ORDER BY x.relname",
+WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u', 'x'))
+  AND (i.indisvalid OR x.relkind = 'I') ORDER BY x.relname",
     },
     Query {
         what: "triggers",
