@@ -7,11 +7,19 @@ use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
 
 /// An outage comes before a stop, and that before any other problem.
-pub(super) fn headline(status: &OperationStatus, operation: &Operation, now: &TrafficNow) -> String {
+pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
+    let outage = outage(operation, now);
+    if let Some(outage) =
+        outage.as_ref().filter(|_| operation.status == Status::Ready && !status.needs_attention)
+    {
+        status.reason.clone_from(outage);
+        status.next =
+            format!("pgleap status {}   (after starting that server, or a failover)", operation.plan.cluster);
+    }
     let stop =
         || matches!(operation.status, Status::Stopped(_)).then(|| format!("stopped: {}", status.reason));
     let problem = || status.problems.iter().find(|one| one.needs_attention).map(|one| one.message.clone());
-    outage(operation, now).or_else(stop).or_else(problem).unwrap_or_default()
+    status.headline = outage.or_else(stop).or_else(problem).unwrap_or_default();
 }
 
 fn outage(operation: &Operation, now: &TrafficNow) -> Option<String> {

@@ -136,7 +136,7 @@ impl Api {
             client_path::add(&mut status, client_path);
             client_path::add_outage(&mut status, operation, &traffic);
             super::task_status::add(&mut status, operation, &traffic);
-            status.headline = super::headline::headline(&status, operation, &traffic);
+            super::headline::add(&mut status, operation, &traffic);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
             status.idle &= !is_pending;

@@ -151,6 +151,9 @@ fn problem(missing: &Missing<'_>) -> FollowerProblem {
     let (what, check) = match fact {
         Fact::Sample => (format!("the state of node \"{name}\" is unknown"), "pgleap-agent"),
         Fact::Server => (format!("node \"{name}\" is stopped or does not respond"), "PostgreSQL"),
+        Fact::Lag if unknown.why.contains("resynchronized") => {
+            (format!("the lag of node \"{name}\" is unknown"), "the state of that resynchronization")
+        }
         Fact::Lag => {
             (format!("the lag of node \"{name}\" is unknown"), "the agent's connections to both primaries")
         }

@@ -247,7 +247,7 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
     };
     let mut found = Vec::new();
     let reason = state.error.first().cloned().unwrap_or_else(|| format!("see the server log: {}", state.log));
-    let log_lines = || state.error.iter().skip(1).cloned();
+    let log_lines = || state.error.iter().skip(1).filter(|line| !line.contains(REPLAY_ID)).cloned();
     if state.disabled {
         let message = format!("subscription \"{}\" on {name} is disabled: {reason}", state.subscription);
         let enable = format!("ALTER SUBSCRIPTION {} ENABLE", ident(&state.subscription));
@@ -311,6 +311,8 @@ const WRITABLE: &str = "SET default_transaction_read_only = off";
 /// message, and the texts around the name of a table that can be resynchronized.
 const REPLAY_PREFIX: &str = "pgleap: ";
 const REPLAY_TABLE: (&str, &str) = ("Or resynchronize table ", ": pgleap resync");
+/// Precedes the statement's id in their hint, which the status replaces with its own.
+const REPLAY_ID: &str = ".by_hand VALUES ('";
 
 /// Why an apply worker fails. It selects the code and the hint, never whether a switchover is blocked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -332,7 +334,7 @@ enum Cause {
 
 /// Causes with their SQLSTATE. PostgreSQL uses each of these for several errors, and omits it from a text log by
 /// default, so the fragment of the English message tells them apart.
-const CAUSES: [(&str, &str, Cause); 7] = [
+const CAUSES: [(&str, &str, Cause); 10] = [
     ("0A000", "row-level security enabled", Cause::Schema { fix: FIX_ROW_SECURITY }),
     ("0A000", "cannot truncate a table referenced in a foreign key", Cause::Schema { fix: FIX_TRUNCATE }),
     ("23514", "value for domain", Cause::Schema { fix: FIX_DOMAIN }),
@@ -340,6 +342,9 @@ const CAUSES: [(&str, &str, Cause); 7] = [
     ("42883", "could not identify an equality operator", Cause::Schema { fix: FIX_KEY }),
     ("55000", "missing replicated column", Cause::MissingColumn),
     ("55000", "\" does not exist", Cause::MissingTable),
+    ("42883", ") does not exist", Cause::Schema { fix: FIX_PATH }),
+    ("42883", "operator does not exist", Cause::Schema { fix: FIX_PATH }),
+    ("42P01", "\" does not exist at character", Cause::Schema { fix: FIX_PATH }),
 ];
 
 const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, which shows the owner all rows there; \
@@ -347,6 +352,7 @@ const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY,
 const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";
 const FIX_DOMAIN: &str = "drop the constraint of the domain, and add it again before the switchover";
 const FIX_PRIVILEGES: &str = "grant the table's owner all privileges on it";
+const FIX_PATH: &str = "run ALTER FUNCTION … SET search_path for the function that uses this name, and then on the publisher too";
 const FIX_KEY: &str =
     "add a primary key to the table (or add one on the publisher, and run \"pgleap resync\" for the table)";
 
@@ -370,6 +376,7 @@ impl Cause {
             "23514" => "check for a constraint of the table or of a domain that the publisher does not have",
             "42501" => "check that the table's owner has all privileges on it",
             "42883" => "add a primary key if the table has a column without an equality operator",
+            "42P01" => return Cause::Schema { fix: FIX_PATH },
             "55000" => "check that the table exists and has all columns of the publisher's table",
             _ => return Cause::Unknown,
         };
@@ -448,7 +455,7 @@ fn manual_fix(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Strin
 
 /// The id of the statement at which an apply worker has stopped. The hint comes after any text of the user's.
 fn statement_id(state: &ApplyState) -> Option<&str> {
-    let id = state.error.iter().rev().find_map(|line| line.rsplit_once(".by_hand VALUES ('")?.1.get(..36))?;
+    let id = state.error.iter().rev().find_map(|line| line.rsplit_once(REPLAY_ID)?.1.get(..36))?;
     id.chars().all(|c| c.is_ascii_hexdigit() || c == '-').then_some(id)
 }
 

@@ -221,3 +221,11 @@ fn streams_that_wait_for_a_fold_need_attention_only_if_it_is_late() {
         assert_eq!(evaluate(Side::New, ApplyState { failing_ms, ..state.clone() })[0].kind, kind);
     }
 }
+
+#[test]
+fn unresolved_name_needs_a_search_path_instead_of_a_resync() {
+    for error in ["function clean(text) does not exist", "relation \"t\" does not exist at character 9"] {
+        let hint = &evaluate(Side::Old, failing(&[error]))[0].hint;
+        assert!(hint.contains("SET search_path") && !hint.contains("resync"), "{hint}");
+    }
+}
