@@ -212,6 +212,11 @@ fn comments_on_parts_of_a_table_and_the_access_method_of_a_partitioned_one_are_c
                 UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'failed'::regclass";
             pair.old.sql("app", &format!("{HERE} {failed_build}"));
             assert_eq!(found(&pair).await, [""; 0]);
+            for server in [&pair.old, &pair.new] {
+                server.sql("app", &format!("{HERE} ALTER TABLE c REPLICA IDENTITY FULL"));
+            }
+            assert!(found(&pair).await.concat().contains("index failed"));
+            pair.old.sql("app", &format!("{HERE} DROP INDEX failed"));
             pair.new.sql("app", &format!("{HERE} ALTER TABLE parted SET ACCESS METHOD other"));
             let found = found(&pair).await;
             assert!(matches!(&found[..], [one] if one.contains("table public.parted")), "{found:?}");

@@ -119,7 +119,8 @@ LEFT JOIN pg_description d ON d.classoid = k.tableoid AND d.objoid = k.oid
 LEFT JOIN pg_description x ON x.classoid = 'pg_class'::regclass AND x.objoid = k.conindid AND k.contype <> 'f'
 WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0 ORDER BY k.conname",
     },
-    // A constraint stands for its index. Like pg_dump, this omits what a failed concurrent build has left.
+    // A constraint stands for its index. Like pg_dump, this omits what a failed concurrent build has left, except
+    // with REPLICA IDENTITY FULL: the apply workers of some releases would search that index, and miss rows.
     Query {
         what: "indexes",
         aspects: &["definition", "valid", "comment"],
@@ -129,7 +130,8 @@ WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0
 FROM r JOIN pg_index i ON i.indrelid = r.oid JOIN pg_class x ON x.oid = i.indexrelid
 LEFT JOIN pg_description d ON d.classoid = x.tableoid AND d.objoid = x.oid
 WHERE x.oid NOT IN (SELECT conindid FROM pg_constraint WHERE contype IN ('p', 'u', 'x'))
-  AND (i.indisvalid OR x.relkind = 'I') ORDER BY x.relname",
+  AND (i.indisvalid OR x.relkind = 'I' OR (SELECT relreplident FROM pg_class WHERE oid = r.oid) = 'f')
+ORDER BY x.relname",
     },
     Query {
         what: "triggers",
