@@ -24,8 +24,11 @@ impl Step for InitCopyStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let request = Request::of(cx, &self.0)?;
-        let (node, source) = (request.node, request.connect(request.primary).await?);
-        let reply = source.reply(source.client().configuration(source.request()).await)?;
+        let read = || async {
+            let source = request.connect(request.primary).await?;
+            Ok((source.reply(source.client().configuration(source.request()).await)?, source))
+        };
+        let (node, (reply, source)) = (request.node, request.persist(read).await?);
         let files = tempfile::tempdir_in(&cx.config.state_dir)
             .with_context(|| "could not create a temporary directory")?;
         let mut facts = configuration::unpack(&reply, required(&self.0.options, "options")?, files.path())?;

@@ -174,9 +174,13 @@ impl<'a> Request<'a> {
     }
 
     /// Repeats the work until the agents, the servers and the network are back.
-    async fn persist<F: Future<Output = Result<()>>>(&self, attempt: impl Fn() -> F) -> Result<()> {
+    async fn persist<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
         let (mut failures, mut last) = (Failures::default(), String::new());
-        while let Err(error) = Box::pin(attempt()).await {
+        loop {
+            let error = match Box::pin(attempt()).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
             if !failures.allow_retry(&error) || !error.is_transient() && error.is(Code::CopyFailed) {
                 return Err(error.or_code(Code::CopyFailed));
             }
@@ -186,6 +190,5 @@ impl<'a> Request<'a> {
             self.cx.report.delayed(0, 0, "", error);
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        Ok(())
     }
 }

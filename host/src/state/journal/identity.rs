@@ -199,6 +199,11 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::
             }
             known.push(old.unwrap_or(new));
         }
+        // If the journal has operations from before there were offers, its coordinators may be as old. Their next
+        // `Hello` states whether they make offers.
+        if meta.get(OFFERS)?.is_none() && transaction.open_table(OPERATIONS)?.is_empty()? {
+            meta.insert(OFFERS, "yes")?;
+        }
         transaction.open_table(STARTS)?;
     }
     let generation = read_generation(&transaction)?;
@@ -207,10 +212,8 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::
     let journal = known.pop().unwrap_or_default();
 
     let transaction = database.begin_read()?;
-    let offers = transaction.open_table(META)?.get_owned(OFFERS)?.map(|offers| offers.value() == "yes");
-    // If the journal has operations from before there were offers, its coordinators may be as old. Their next
-    // `Hello` states whether they make offers.
-    let offers = offers.unwrap_or(transaction.open_table(OPERATIONS)?.is_empty()?);
+    let offers =
+        transaction.open_table(META)?.get_owned(OFFERS)?.is_some_and(|offers| offers.value() == "yes");
     let group = transaction.open_table(META)?.get_owned(GROUP)?.map(|group| group.value().to_owned());
     let mut starts = Vec::new();
     for start in transaction.open_table(STARTS)?.iter()? {

@@ -168,6 +168,12 @@ fn only_journal_with_earlier_operations_initially_expects_no_offers() {
     journal.accept(start("s", 1, 1, false)).unwrap();
     drop(journal);
     let journal = Journal::open(directory.path()).unwrap();
+    assert!(journal.expects_offers(), "a restart must not let every agent read");
+    let transaction = journal.database.begin_write().unwrap();
+    transaction.open_table(META).unwrap().remove("offers").unwrap();
+    transaction.commit().unwrap();
+    drop(journal);
+    let journal = Journal::open(directory.path()).unwrap();
     assert!(!journal.expects_offers());
     journal.expect_offers(true).unwrap();
     drop(journal);
