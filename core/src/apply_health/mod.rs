@@ -32,9 +32,11 @@ pub const NO_QUORUM: &str = "no-quorum";
 /// restored after five seconds (`wal_retrieve_retry_interval`).
 const CERTAIN_FAILURES: u64 = 2;
 const CERTAIN_MS: u64 = 6_000;
-/// Streams stop with this error before DDL. It is a failure only if the agent has not folded them in time.
-const FOLD_WAIT: &str = "waiting until the streams have been folded";
-const FOLD_MS: u64 = 45_000;
+/// An apply worker stops with such an error until the agent has folded the streams, built an index or fetched the DDL of
+/// a gap. That is a failure only if it lasts.
+const OWN_WAITS: [&str; 3] =
+    ["is waiting until the streams", "is waiting for an index build", "is waiting for the DDL of a gap"];
+const OWN_WAIT_MS: u64 = 45_000;
 /// The heartbeat is written once a second, and agents poll twice a second. So a change that is applied
 /// immediately is observed within this time.
 const OBSERVATION_DELAY: Duration = Duration::from_secs(3);
@@ -253,10 +255,12 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let enable = format!("ALTER SUBSCRIPTION {} ENABLE", ident(&state.subscription));
         let hint = format!("Fix the cause, and then run on {name}, in database \"{database}\": {enable};");
         found.push(problem(Kind::Disabled, Code::ReplicationDisabled, message, log_lines().collect(), hint));
-    } else if (1..FOLD_MS).contains(&state.failing_ms) && reason.contains(FOLD_WAIT) {
-        let message = format!("{name} is folding its streams to apply DDL of the {writer} cluster");
+    } else if (1..OWN_WAIT_MS).contains(&state.failing_ms)
+        && OWN_WAITS.iter().any(|wait| reason.contains(wait))
+    {
+        let message = format!("{name} is preparing to apply DDL of the {writer} cluster");
         let hint = "Wait until it has caught up.".to_owned();
-        found.push(problem(Kind::Slow, Code::SubscriberLagging, message, Vec::new(), hint));
+        found.push(problem(Kind::Slow, Code::SubscriberLagging, message, vec![reason], hint));
     } else if state.failing_ms > 0 {
         let repeated = !state.table.is_empty() && state.failures >= CERTAIN_FAILURES;
         let certain = repeated || state.failing_ms >= CERTAIN_MS;

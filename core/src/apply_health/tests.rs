@@ -214,11 +214,15 @@ fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
 }
 
 #[test]
-fn streams_that_wait_for_a_fold_need_attention_only_if_it_is_late() {
-    let state =
-        failing(&["ERROR: pgleap: this change is waiting until the streams have been folded into one"]);
-    for (failing_ms, kind) in [(7_000, Kind::Slow), (FOLD_MS, Kind::Failing)] {
-        assert_eq!(evaluate(Side::New, ApplyState { failing_ms, ..state.clone() })[0].kind, kind);
+fn worker_that_waits_for_the_agent_needs_attention_only_if_that_lasts() {
+    for error in [
+        "ERROR: pgleap: this change is waiting until the streams have been folded into one",
+        "ERROR: pgleap: CREATE TABLE is waiting for the DDL of a gap in replication",
+        "ERROR: pgleap: ALTER TABLE is waiting for an index build: index \"i\" does not exist",
+    ] {
+        for (failing_ms, kind) in [(7_000, Kind::Slow), (OWN_WAIT_MS, Kind::Failing)] {
+            assert_eq!(evaluate(Side::New, ApplyState { failing_ms, ..failing(&[error]) })[0].kind, kind);
+        }
     }
 }
 

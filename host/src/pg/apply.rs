@@ -47,6 +47,9 @@ const STARTUP_FAILURE_WORDS: [&str; 5] = [
     "background worker slots",
 ];
 
+/// Begins the errors of pgleap's triggers.
+const OWN_PREFIX: &str = "pgleap: ";
+
 /// One observation of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WorkerObservation {
@@ -152,9 +155,15 @@ impl ApplyWatch {
             let failed = enabled && subscription.track.observe(now_us, observation);
             let failing = subscription.track.failing_us;
             let healthy = enabled && failing.is_none();
+            subscription.error.take_if(|error| !counted && error.mentions(OWN_PREFIX));
             // Each failure may have its own reason. The server may also write its log a moment after it has
             // counted the failure.
-            if failed || !healthy && subscription.error.is_none() {
+            if !counted
+                && !healthy
+                && let Some(own) = own_failure(log.entries().await)
+            {
+                subscription.error = Some(own.clone());
+            } else if failed || !healthy && subscription.error.is_none() {
                 let found = log.newest_failure(oid, &slot).await;
                 subscription.error = found.or(subscription.error.take());
             } else if healthy {
@@ -212,6 +221,14 @@ impl Subscription {
             })
             .collect()
     }
+}
+
+/// The error with which the last worker has exited, if pgleap has raised it. Before PostgreSQL 15, it names no origin.
+fn own_failure(entries: &[Entry]) -> Option<&Entry> {
+    let exit = entries
+        .iter()
+        .rposition(|entry| entry.mentions("logical replication worker") && entry.mentions("(PID "))?;
+    entries[..exit].iter().rfind(|entry| entry.is_failure()).filter(|entry| entry.mentions(OWN_PREFIX))
 }
 
 fn count(counts: Option<&Value>, key: &str) -> u64 {
@@ -279,6 +296,19 @@ mod tests {
 
     fn observation(running: bool, origin: u64, errors: u64) -> WorkerObservation {
         WorkerObservation { running, origin: Lsn(origin), errors }
+    }
+
+    #[test]
+    fn own_error_explains_only_the_exit_that_follows_it() {
+        let exit = "LOG:  background worker \"logical replication worker\" (PID 7) exited with exit code 1\n";
+        let own = format!("LOG:  started\nERROR:  pgleap: this change is waiting\n{exit}ERROR:  other\n");
+        for (log, is_own) in [(own.clone(), true), (own + exit, false)] {
+            assert_eq!(
+                own_failure(&log_entries::parse(&log, log_files::Format::Text)).is_some(),
+                is_own,
+                "{log}"
+            );
+        }
     }
 
     #[test]
