@@ -59,10 +59,13 @@ pub async fn are_within_limits(session: &Session) -> Result<bool> {
         .get(0))
 }
 
+/// The error of [`versions`].
+pub const OVER_LIMIT: &str = "there are too many large objects to copy";
+
 /// The version of each object.
 pub async fn versions(session: &Session) -> Result<HashMap<u32, i64>> {
     if !are_within_limits(session).await? {
-        return Err(StepError::new(Code::HandoverFailed, "there are too many large objects to copy"));
+        return Err(StepError::new(Code::HandoverFailed, OVER_LIMIT));
     }
     let rows = session.fetch(concat!("SELECT m.oid, ", version!(), objects!()), &[]).await;
     let rows = rows.with_context(|| "could not list the large objects")?;

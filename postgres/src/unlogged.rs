@@ -47,11 +47,14 @@ pub async fn list_as(session: &Session, is_superuser: bool) -> Result<(Vec<Unlog
     Ok((rows.iter().map(table).collect(), rows.iter().map(|row| row.get::<_, i64>(3).unsigned_abs()).sum()))
 }
 
+/// The error of [`within_limit`].
+pub const OVER_LIMIT: &str = "the unlogged tables are too large to copy";
+
 /// The tables, if they are small enough to be copied.
 pub async fn within_limit(session: &Session) -> Result<Vec<UnloggedTable>> {
     let (tables, bytes) = list(session).await?;
     if bytes > MAX_UNLOGGED_BYTES {
-        return Err(StepError::new(Code::HandoverFailed, "the unlogged tables are too large to copy"));
+        return Err(StepError::new(Code::HandoverFailed, OVER_LIMIT));
     }
     Ok(tables)
 }

@@ -298,6 +298,8 @@ async fn switch_over_and_roll_back(scenario: &Scenario, browser: &Browser, page:
     )?;
     ensure!(browser.value("document.querySelectorAll('.first').length").await? == 0, "Finish is suggested");
     pictures(fleet, browser, "switched").await?;
+    let status = fleet.pgleap_ok(&["status", &fleet.name]).await?;
+    ensure!(!status.contains("unreplicated-data"), "an accepted limit is shown as a failure: {status}");
 
     browser.open(&format!("{page}/reverse?accept=unlogged-tables")).await?;
     browser.shows("as measured last time").await?;

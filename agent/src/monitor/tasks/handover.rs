@@ -6,9 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_host::fence::pause_window;
 use pgleap_host::task::Task;
-use pgleap_postgres::shared;
+use pgleap_postgres::{large_objects, shared, unlogged};
 use pgleap_proto::traffic::Condition;
-use pgleap_system::error::{Code, Result};
+use pgleap_system::error::{Code, Result, StepError};
 use tokio::time::Instant;
 
 use crate::monitor::node::{MonitoredNode, Source};
@@ -84,14 +84,21 @@ impl Task for Copies {
         let mut result = Ok(());
         for database in &cluster.databases {
             if !pause_window::is_active(node) {
-                result = result.and(background.copy_large_objects(database).await);
+                result = result.and(background.copy_large_objects(database).await.or_else(ignore_limits));
             }
             if !pause_window::is_active(node) {
-                result = result.and(background.copy_unlogged_tables(database).await);
+                result = result.and(background.copy_unlogged_tables(database).await.or_else(ignore_limits));
             }
         }
         result.map_err(|error| error.context("large objects or unlogged tables are outdated"))?;
         self.due = Instant::now() + COPY_INTERVAL;
         Ok(())
     }
+}
+
+/// No retry helps with data above the limits. A switchover asks for consent to leave it behind.
+fn ignore_limits(error: StepError) -> Result<()> {
+    let is_limit =
+        [unlogged::OVER_LIMIT, large_objects::OVER_LIMIT].iter().any(|text| error.message.ends_with(text));
+    if is_limit { Ok(()) } else { Err(error) }
 }
