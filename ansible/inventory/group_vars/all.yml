@@ -1,6 +1,6 @@
 ---
 # Packages built by `make deb` (or `make rpm`). Leave empty to install from the hosts' repositories. The paths assume a
-# copy of this inventory in the repository root (docs/install.md: cp -r ansible/inventory fleet).
+# copy of this inventory in the repository root (docs/upgrade-guide.md: cp -r ansible/inventory fleet).
 coordinator_package: "{{ inventory_dir }}/../target/packages/pgleap_0.4.0-1_amd64.deb"
 agent_package: "{{ inventory_dir }}/../target/packages/pgleap-agent_0.4.0-1_amd64.deb"
 

@@ -179,7 +179,7 @@ impl Setup {
                 (format!("several servers are running, on the ports {ports}"), "Choose one with --port.")
             }
             Some(server) if server.data_dir.join("patroni.dynamic.json").exists() => {
-                ("Patroni manages the server".to_owned(), "See docs/hosts.md.")
+                ("Patroni manages the server".to_owned(), "See docs/prepare.md.")
             }
             Some(server) => return Ok(server),
         };

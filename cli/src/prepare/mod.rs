@@ -92,7 +92,7 @@ impl Prepare {
             if std::io::IsTerminal::is_terminal(&std::io::stdin()) {
                 return Err(refusal(
                     "this is a step of a playbook",
-                    "Run \"ansible-playbook pgleap.pgleap.prepare\"; see docs/patroni.md.",
+                    "Run \"ansible-playbook pgleap.pgleap.prepare\"; see docs/prepare.md.",
                 ));
             }
             let input: Input = serde_json::from_reader(std::io::stdin()).with_context(|| "invalid input")?;

@@ -14,7 +14,7 @@ use super::{read, refusal, word};
 const FILES: [&str; 2] = ["/etc/pgbackrest/pgbackrest.conf", "/etc/pgbackrest.conf"];
 const INCLUDES: &str = "/etc/pgbackrest/conf.d";
 const HINT: &str =
-    "Create a stanza for the new cluster, and name it with prepare_replace; see docs/patroni.md.";
+    "Create a stanza for the new cluster, and name it with prepare_replace; see docs/prepare.md.";
 
 #[derive(Debug, Default)]
 pub(super) struct PgBackRest {

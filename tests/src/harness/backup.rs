@@ -251,7 +251,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Changes the templates as docs/patroni.md describes, and adds the settings of the old cluster, which
+    /// Changes the templates as docs/patroni-reference.md describes, and adds the settings of the old cluster, which
     /// operators copy.
     fn write_templates(&self, fleet: &Fleet) -> Result<()> {
         let seed = fleet.seed_patroni.as_ref().context("Patroni does not create the seed")?;
