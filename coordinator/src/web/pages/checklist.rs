@@ -167,8 +167,8 @@ pub(super) fn clients(cluster: &Cluster, dry_run: Option<&TrySwitchoverReply>) -
             dt { "Expected pause" }
             dd {
                 @match (dry_run.and_then(|dry_run| dry_run.expected_ms), measured_pause(status)) {
-                    (Some(ms), _) => { strong { "About " (duration(ms as u64)) } ", estimated by this dry run." },
-                    (None, Some(ms)) => { strong { "About " (duration(ms as u64)) } ", as measured last time." },
+                    (Some(ms), _) => { strong { "About " (duration(ms.round() as u64)) } ", estimated by this dry run." },
+                    (None, Some(ms)) => { strong { "About " (duration(ms.round() as u64)) } ", as measured last time." },
                     (None, None) => "Unknown until a dry run succeeds.",
                 }
                 " The limit for one attempt is " (duration(limits.hold_ms)) "."
