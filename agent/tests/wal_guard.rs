@@ -94,6 +94,16 @@ fn slots(server: &Cluster) -> String {
         .into()
 }
 
+fn create_logical_slot(server: &Cluster) -> Kind {
+    let slot = DatabaseSlot { database: "postgres".into(), slot: "pgleap_aaaaaa_5".into(), lsn: 0 };
+    Kind::CreateSlots(CreateSlots {
+        node: Some(server.node.clone()),
+        slots: vec![slot],
+        timeout_ms: 60_000,
+        ..CreateSlots::default()
+    })
+}
+
 fn may_mount() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -233,13 +243,7 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     let physical = |slot: &str| {
         Kind::CreatePhysicalSlot(CreatePhysicalSlot { node: Some(node.clone()), slot: slot.into() })
     };
-    let slot = DatabaseSlot { database: "postgres".into(), slot: "pgleap_aaaaaa_5".into(), lsn: 0 };
-    let logical = Kind::CreateSlots(CreateSlots {
-        node: Some(node.clone()),
-        slots: vec![slot],
-        timeout_ms: 60_000,
-        ..CreateSlots::default()
-    });
+    let logical = create_logical_slot(&server);
     assert_eq!(agent.step(OPERATION, Verb::Do, 1, &physical("n1")).await, None);
     assert_eq!(agent.step(OPERATION, Verb::Do, 2, &logical).await, None);
     let first = agent.observed(&server, &disk).await;
@@ -314,13 +318,7 @@ async fn idle_slots_are_dropped_before_they_fill_the_disk_of_the_subscriber() {
     let server = server();
     let disk = SmallDisk::under(&server);
     let agent = Agent::start().await;
-    let slot = DatabaseSlot { database: "postgres".into(), slot: "pgleap_aaaaaa_5".into(), lsn: 0 };
-    let create = Kind::CreateSlots(CreateSlots {
-        node: Some(server.node.clone()),
-        slots: vec![slot],
-        timeout_ms: 60_000,
-        ..CreateSlots::default()
-    });
+    let create = create_logical_slot(&server);
     assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create).await, None);
     // No server listens in that directory: it only matters that the subscription is enabled.
     let subscribe = format!(
@@ -452,4 +450,44 @@ async fn slot_of_a_resynchronization_is_dropped_alone() {
     eventually("the slot is dropped", async || slots(&server) == others).await;
     assert_eq!(agent.observed(&server, &disk).await.released, None);
     assert_eq!(slots(&server), others);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slots_are_dropped_in_time_for_vacuum_to_prevent_wraparound() {
+    if !may_mount() {
+        return;
+    }
+    let server = server();
+    let _disk = SmallDisk::under(&server);
+    let agent = Agent::start().await;
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create_logical_slot(&server)).await, None);
+    // The server creates the missing file of pg_xact if the next transaction is the first one in it.
+    let skip_to = |file: u32| {
+        let data = server.node.data_dir.as_str();
+        server.run("pg_ctl", &["-D", data, "-m", "fast", "-w", "-s", "stop"]);
+        server.run("pg_resetwal", &["-x", &(file << 20).to_string(), data]);
+        server.run("pg_ctl", &["-D", data, "-l", &format!("{data}/server.log"), "-w", "-s", "start"]);
+    };
+    let age_after_vacuum = || -> u32 {
+        server.sql("postgres", "VACUUM FREEZE pg_class");
+        let age = "SELECT age(relfrozenxid) FROM pg_class WHERE relname = 'pg_class'";
+        server.sql("postgres", age).trim().parse().unwrap()
+    };
+
+    skip_to(1430);
+    eventually("the age is reported", async || {
+        agent.kept(&server.node).await.is_some_and(|kept| kept.vacuum_held_transactions > 1_499_000_000)
+    })
+    .await;
+    assert!(age_after_vacuum() > 1_499_000_000);
+    assert_eq!(slots(&server), "pgleap_aaaaaa_5");
+
+    skip_to(1431);
+    eventually("the slot is dropped", async || slots(&server).is_empty()).await;
+    eventually("the release is reported with its cause", async || {
+        let released = agent.kept(&server.node).await.and_then(|kept| kept.released);
+        released.is_some_and(|released| released.xid_age > 1_500_000_000)
+    })
+    .await;
+    assert!(age_after_vacuum() < 1000);
 }

@@ -5,6 +5,9 @@ use std::fmt;
 use crate::quote::literal;
 use crate::stream::Stream;
 
+/// The age in transactions at which an agent drops a slot. Vacuum then has 600 million left until the server rejects writes.
+pub const RELEASE_XID_AGE: u32 = 1_500_000_000;
+
 /// A slot of pgleap. The text is a name from the plan: its own, or that of the database's slot that it copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlotName<'a> {

@@ -1,6 +1,7 @@
-//! Reports the effect of the operation's replication slots on the disk of a primary. The agent compares the free
-//! space with the limits and acts on its own; this module only turns its report into messages.
+//! Reports the effect of the operation's replication slots on the disk and the vacuum of a primary. The agent compares
+//! it with the limits and acts on its own; this module only turns its report into messages.
 
+use pgleap_common::slot::RELEASE_XID_AGE;
 use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::FollowerProblem;
 use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
@@ -23,15 +24,27 @@ pub fn urgency(kept: &KeptWal) -> (bool, usize, u64) {
     (kept.released.is_some(), level, kept.bytes)
 }
 
+fn transactions(age: u32) -> String {
+    format!("{} million transactions", age / 1_000_000)
+}
+
+/// What the server needs before another operation.
+fn recovery(released: &ReleasedSlots) -> &'static str {
+    if released.xid_age == 0 { "free disk space" } else { "vacuum all databases" }
+}
+
 /// Why the operation cannot continue after its slots were dropped.
 pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &ReleasedSlots) -> Diagnostic {
-    let message = format!(
-        "the agent of {} dropped the operation's replication slots to keep the disk from filling up \
-         ({} of WAL retained, {} free)",
-        kept.node,
-        bytes(released.bytes),
-        bytes(released.free_bytes)
-    );
+    let purpose = match released.xid_age {
+        0 => format!(
+            "keep the disk from filling up ({} of WAL retained, {} free)",
+            bytes(released.bytes),
+            bytes(released.free_bytes)
+        ),
+        age => format!("prevent transaction ID wraparound (vacuum held back for {})", transactions(age)),
+    };
+    let message =
+        format!("the agent of {} dropped the operation's replication slots to {purpose}", kept.node);
     let error = Diagnostic::new(Code::SlotsReleased, message);
     if released.subscriber {
         let known: Vec<String> = released
@@ -60,7 +73,8 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
                 "The old cluster is unaffected, but the new cluster can no longer replicate from it.",
             )
             .with_hint(format!(
-                "Run \"pgleap cancel {cluster}\", free disk space, and then run \"pgleap start {cluster}\"."
+                "Run \"pgleap cancel {cluster}\", {}, and then run \"pgleap start {cluster}\".",
+                recovery(released)
             )),
         Side::New => error
             .with_detail("The new cluster is unaffected, but rollback is no longer possible.")
@@ -77,7 +91,9 @@ pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> String {
         Side::New if released.subscriber => {
             format!("pgleap validate {cluster}   (save any local writes; then: pgleap finish {cluster})")
         }
-        Side::Old => format!("pgleap cancel {cluster}   (then free disk space, and: pgleap start {cluster})"),
+        Side::Old => {
+            format!("pgleap cancel {cluster}   (then {}, and: pgleap start {cluster})", recovery(released))
+        }
         Side::New => format!("pgleap finish {cluster}"),
     }
 }
@@ -125,13 +141,18 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
     }
     if kept.vacuum_held_transactions > XID_AGE_WARNING {
         let message = format!(
-            "the slots for the {subscriber} cluster have held back vacuum on {node} for {} million transactions",
-            kept.vacuum_held_transactions / 1_000_000
+            "the slots for the {subscriber} cluster have held back vacuum on {node} for {}",
+            transactions(kept.vacuum_held_transactions)
         );
-        let hint = format!(
-            "Either {remedy}, or cancel or finish the operation. {node} rejects writes \
-             at 2000 million transactions."
-        );
+        let limit = if guard.release_free.is_never() {
+            format!("{node} rejects writes at 2000 million transactions, because release_free is 0.")
+        } else {
+            format!(
+                "At {}, the agent drops the slots and the operation fails.",
+                transactions(RELEASE_XID_AGE)
+            )
+        };
+        let hint = format!("End any transaction of that age, and {remedy}. {limit}");
         found.push(problem("vacuum", Code::VacuumHeldBack, message, hint));
     }
     found
@@ -159,6 +180,8 @@ mod tests {
         let released = ReleasedSlots { bytes: 95 << 30, free_bytes: 4 << 30, ..ReleasedSlots::default() };
         let dropped = KeptWal { released: Some(released), ..kept("release") };
         let old = KeptWal { vacuum_held_transactions: XID_AGE_WARNING + 1, ..kept("fine") };
+        let released = ReleasedSlots { xid_age: RELEASE_XID_AGE, ..ReleasedSlots::default() };
+        let too_old = KeptWal { released: Some(released), ..kept("fine") };
         let unknown = KeptWal { unknown: "timeout".into(), ..KeptWal::default() };
         for kept in [kept("fine"), unknown, KeptWal { bytes: 64 << 20, ..kept("hold") }] {
             assert_eq!(problems("c", Side::Old, &GuardSpec::default(), &kept), []);
@@ -168,6 +191,7 @@ mod tests {
             (Side::New, kept("hold"), "disk", Code::WalDiskLow, ["40.0 GB", "old cluster"]),
             (Side::Old, old, "vacuum", Code::VacuumHeldBack, ["o1", "500 million"]),
             (Side::Old, dropped.clone(), "slots-released", Code::SlotsReleased, ["cancel c", "start c"]),
+            (Side::Old, too_old, "slots-released", Code::SlotsReleased, ["1500 million", "vacuum all"]),
             (Side::New, dropped, "slots-released", Code::SlotsReleased, ["o1", "pgleap finish c"]),
         ] {
             let found = problems("c", writer, &GuardSpec::default(), &kept);

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use pgleap_common::slot::SlotName;
+use pgleap_common::slot::{RELEASE_XID_AGE, SlotName};
 use pgleap_proto::traffic::{Room, WalGuard};
 use pgleap_system::mounts::Space;
 
@@ -53,6 +53,8 @@ pub struct SlotState {
     pub kept: u64,
     /// WAL that the server could remove without this slot and the operation's other ones.
     pub gain: u64,
+    /// Age of the oldest transaction whose rows vacuum has to retain for it, in transactions.
+    pub xid_age: u32,
 }
 
 impl SlotState {
@@ -63,6 +65,16 @@ impl SlotState {
     /// Whether it belongs to a resynchronization.
     fn is_sync(&self) -> bool {
         !self.database.is_empty() && self.name.starts_with("pg_")
+    }
+
+    /// Whether the operation cannot continue without it.
+    fn is_essential(&self) -> bool {
+        !self.is_trailing() && !self.is_sync()
+    }
+
+    /// Whether it has to be dropped so that vacuum can prevent transaction ID wraparound. A `release_free` of 0 forbids that.
+    pub fn risks_wraparound(&self, guard: &WalGuard) -> bool {
+        self.xid_age >= RELEASE_XID_AGE && guard.release_free.unwrap_or_default() != Room::default()
     }
 
     /// Whether the disk is nearly full, and dropping the slot would help. `segment`: size of a WAL file.
@@ -95,9 +107,14 @@ pub fn to_drop_first<'s>(
     slots: &'s [SlotState],
     segment: u64,
 ) -> Vec<&'s SlotState> {
+    // Dropping these would not help then, and they could be recreated before each round.
+    if slots.iter().any(|slot| slot.is_essential() && slot.risks_wraparound(guard)) {
+        return Vec::new();
+    }
     let is_dropped = |slot: &&SlotState| {
         slot.is_trailing() && level(guard, space) >= Level::Hold
             || slot.is_sync() && slot.fills_disk(guard, space, segment)
+            || slot.risks_wraparound(guard)
     };
     slots.iter().filter(is_dropped).collect()
 }
@@ -121,7 +138,7 @@ pub fn to_release<'s>(
     }
     let is_dropped = |slot: &SlotState| {
         recorded.contains(&slot.name)
-            || !slot.is_trailing() && !slot.is_sync() && slot.fills_disk(guard, space, segment)
+            || slot.is_essential() && (slot.fills_disk(guard, space, segment) || slot.risks_wraparound(guard))
     };
     // The subscriber needs the logical slots of all databases together.
     let logical = slots.iter().any(|slot| !slot.database.is_empty() && is_dropped(slot));
@@ -215,6 +232,7 @@ mod tests {
             name: name.into(),
             database: database.into(),
             kept: gain,
+            xid_age: 0,
             gain,
         };
         let slots = [
@@ -246,6 +264,30 @@ mod tests {
     }
 
     #[test]
+    fn old_slots_are_dropped_although_the_disk_has_room() {
+        let (young, old) = (RELEASE_XID_AGE - 1, RELEASE_XID_AGE);
+        let never = WalGuard { release_free: Some(Room::default()), ..guard() };
+        let all = [("app", "app"), ("app_t", "app"), ("pg_1_sync_2_3", "app"), ("seed", "")];
+        for (guard, ages, first, released) in [
+            (guard(), [young; 4], "", ""),
+            (guard(), [young, old, old, 0], "app_t pg_1_sync_2_3", ""),
+            (guard(), [old, old, 0, 0], "", "app app_t pg_1_sync_2_3"),
+            (guard(), [0, 0, 0, old], "", "seed"),
+            (never, [old; 4], "", ""),
+        ] {
+            let slots = Vec::from_iter(all.into_iter().zip(ages).map(|((name, database), xid_age)| {
+                SlotState { name: name.into(), database: database.into(), kept: 0, gain: 0, xid_age }
+            }));
+            let names = |slots: Vec<&SlotState>| {
+                Vec::from_iter(slots.iter().map(|slot| slot.name.as_str())).join(" ")
+            };
+            let space = Space { free: GB, size: GB };
+            assert_eq!(names(to_drop_first(&guard, space, &slots, SEGMENT)), first, "{ages:?}");
+            assert_eq!(names(to_release(&guard, (space, false), &slots, SEGMENT, &[])), released, "{ages:?}");
+        }
+    }
+
+    #[test]
     fn time_until_full_follows_the_growth_of_retained_wal() {
         let at = Duration::from_secs;
         let mut estimator = RateEstimator::default();
@@ -273,6 +315,7 @@ mod tests {
                 name: name.into(),
                 database: database.into(),
                 kept: gain,
+                xid_age: 0,
                 gain,
             },
         );

@@ -1,4 +1,4 @@
-//! Keeps the slots of an operation from filling a server's disk.
+//! Keeps the slots of an operation from filling a server's disk, and from causing transaction ID wraparound.
 //!
 //! ```text
 //! steps that create slots ──▶ wal_guards/OP/NODE.json ──▶ monitor ─▶ reading ─▶ limits ─┬▶ Observe
@@ -129,13 +129,13 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
         None => Ok(()),
         Some(released) => Err(StepError::new(
             Code::RetryAfterSlotsReleased,
-            format!("the replication slots of node {} were dropped before they filled its disk", node.name),
+            format!("the replication slots of node {} were dropped to protect the server", node.name),
         )
         .with_detail(format!(
             "The WAL that the other cluster still needs was removed with them. Dropped slots: {}.",
             released.slots.join(", ")
         ))
-        .with_hint("Free disk space on that node, cancel the operation, then start it again.")),
+        .with_hint("Fix the cause that \"pgleap status\" shows, cancel the operation, then start it again.")),
     }
 }
 

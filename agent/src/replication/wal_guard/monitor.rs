@@ -1,4 +1,4 @@
-//! Monitors every node that has a record, and drops the slots that would fill its disk.
+//! Monitors every node that has a record, and drops the slots that would fill its disk or cause transaction ID wraparound.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -174,7 +174,7 @@ fn describe(
             kept.closed = reading.role != Role::Open;
             kept.subscriber = reading.role == Role::Subscriber;
             kept.oldest_transaction_seconds = reading.oldest_transaction;
-            kept.vacuum_held_transactions = reading.vacuum_held;
+            kept.vacuum_held_transactions = max_xid_age(&reading.slots);
             let rate = estimator.rate(at, (reading.lsn, kept.bytes), space.free);
             (kept.bytes_per_second, kept.full_in_seconds) = (rate.bytes_per_second, rate.full_in);
         }
@@ -188,7 +188,11 @@ fn max_retained(slots: &[SlotState]) -> u64 {
     slots.iter().map(|slot| slot.kept).max().unwrap_or(0)
 }
 
-/// Drops the slots that would fill the disk, and has the server remove their WAL immediately.
+fn max_xid_age<'s>(slots: impl IntoIterator<Item = &'s SlotState>) -> u32 {
+    slots.into_iter().map(|slot| slot.xid_age).max().unwrap_or(0)
+}
+
+/// Drops the slots that endanger the server, and has the server remove their WAL immediately.
 async fn release(
     state_dir: &Path,
     key: &Key,
@@ -237,7 +241,8 @@ async fn release(
         ?local_writes,
         free = space.free,
         kept = max_retained(&reading.slots),
-        "dropped replication slots because the WAL that they retained would have filled the disk; cancel \
+        xid_age = max_xid_age(&reading.slots),
+        "dropped replication slots to prevent a full disk or transaction ID wraparound; cancel \
          the operation and start it again"
     );
     // The server removes WAL only with a checkpoint.
@@ -264,7 +269,7 @@ async fn drop_first(
         node,
         ?slots,
         free = space.free,
-        "dropped replication slots to save disk space; the operation continues"
+        "dropped replication slots that retained too much WAL or held back vacuum; the operation continues"
     );
     if level(&record.guard, space) == Level::Release {
         drop(session.batch_execute("CHECKPOINT").await);
@@ -285,7 +290,10 @@ fn record_release(
     let mut recorded = false;
     change(state_dir, (operation, node), |record| {
         let mut record = record?;
+        let xid_age =
+            max_xid_age(to_drop.iter().copied().filter(|slot| slot.risks_wraparound(&record.guard)));
         let released = record.released.get_or_insert_with(|| ReleasedSlots {
+            xid_age,
             slots: Vec::new(),
             at: now.as_secs(),
             free_bytes: space.free,

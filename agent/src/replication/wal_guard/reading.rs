@@ -75,8 +75,6 @@ pub struct Reading {
     pub segment: u64,
     /// Age of the oldest transaction of a client, in seconds.
     pub oldest_transaction: u64,
-    /// Age of the oldest transaction whose rows vacuum has to retain for the slots, in transactions.
-    pub vacuum_held: u32,
     /// What the slots are used for.
     pub role: Role,
     /// Why the slots of resynchronizations may be missing.
@@ -125,7 +123,7 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;
     let needed = sql::lsn(&server, "needed")?.0.min(lsn.saturating_sub(number("keep")));
-    let (mut slots, mut vacuum_held) = (Vec::new(), 0);
+    let mut slots = Vec::new();
     for row in &rows {
         let (name, database): (String, String) = (row.get("name"), row.get("database"));
         let is_own = own.iter().chain(&syncing).any(|slot| slot.name == name && slot.database == database);
@@ -133,8 +131,8 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         // A slot without a position retains nothing: it is new, or the server has invalidated it.
         if is_own && restart.is_valid() {
             let (kept, gain) = (lsn.saturating_sub(restart.0), needed.saturating_sub(restart.0));
-            slots.push(SlotState { name, database, kept, gain });
-            vacuum_held = vacuum_held.max(u32::try_from(row.get::<_, i32>("age")).unwrap_or(0));
+            let xid_age = u32::try_from(row.get::<_, i32>("age")).unwrap_or(0);
+            slots.push(SlotState { name, database, kept, gain, xid_age });
         }
     }
     Ok(Reading {
@@ -142,7 +140,6 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
         slots,
         segment: number("segment"),
         oldest_transaction: number("oldest"),
-        vacuum_held,
         role,
         failure,
     })
