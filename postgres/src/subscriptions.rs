@@ -11,7 +11,7 @@ use pgleap_system::wait::Wait;
 use tokio_postgres::error::SqlState;
 
 use super::catalog_writes;
-use super::sql::{self, Session, ident};
+use super::sql::{self, Session, ident, literal};
 
 const LOAD_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -141,25 +141,22 @@ impl Launcher {
     }
 
     /// Reports that an enabled subscription had no worker in this check. Wakes the launcher if that lasts for a
-    /// while, and waits longer each time. The caller ensures that the subscription is not disabled meanwhile.
+    /// while, and waits longer each time.
     pub async fn remind(&mut self, session: &Session, name: &str) -> Result<()> {
         if !self.is_due() {
             return Ok(());
         }
         self.delay = (self.delay + WAKEUP_DELAY).min(MAX_WAKEUP_DELAY);
         self.wait = Wait::of(self.delay);
-        // Changes nothing: its commit only wakes the launcher (`ApplyLauncherWakeupAtCommit`). So it need not
-        // wait for a standby.
-        let again = format!(
-            "BEGIN; SET LOCAL statement_timeout = '10s'; SET LOCAL synchronous_commit = local; \
-             ALTER SUBSCRIPTION {} ENABLE; COMMIT",
+        // The request for a wakeup outlives its subtransaction (`ApplyLauncherWakeupAtCommit`). So the row never changes,
+        // and a concurrent ALTER SUBSCRIPTION neither fails nor is undone. The other two errors come from such a command.
+        let block = format!(
+            "BEGIN ALTER SUBSCRIPTION {} ENABLE; RAISE raise_exception; \
+             EXCEPTION WHEN raise_exception OR internal_error OR object_not_in_prerequisite_state THEN END",
             ident(name)
         );
-        let woken = session.batch_execute(&again).await;
-        if woken.is_err() {
-            // Leaves the caller's session usable.
-            let _ = session.batch_execute("ROLLBACK").await;
-        }
+        let settings = "SET LOCAL lock_timeout = '10s'; SET LOCAL synchronous_commit = local";
+        let woken = session.batch_execute(&format!("{settings}; DO {}", literal(&block))).await;
         woken.with_context(|| format!("could not request a worker for subscription \"{name}\""))
     }
 }

@@ -5,6 +5,7 @@ use pgleap_host::fence::{self, early_guard, rewind};
 use pgleap_host::pg::standby;
 use pgleap_host::upgrade::node_settings;
 use pgleap_postgres::sql;
+use pgleap_postgres::subscriptions::Launcher;
 use pgleap_proto::node::{Conninfo, Node, Patroni};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, Moved, StartReplica};
@@ -13,6 +14,7 @@ use crate::client::{connect, connect_as, is_kept_out};
 use crate::pair::{OPERATION, Scratch, fence_node, server};
 use crate::postgres::Cluster;
 use crate::scenario;
+use crate::support::{eventually, until};
 
 #[test]
 fn only_node_settings_that_patroni_provides_are_reset() {
@@ -161,5 +163,55 @@ fn fence_admits_a_rewind_only_where_no_table_is_writable() {
 
         place.undo(fence_node(&node, "follower")).await;
         assert_eq!(server.sql("postgres", "SELECT count(*) FROM pg_db_role_setting").trim(), "0");
+    });
+}
+
+#[test]
+fn waking_the_launcher_does_not_disturb_a_repair() {
+    scenario("failover::waking_the_launcher_does_not_disturb_a_repair", async || {
+        for major in [15, 18] {
+            let one = server("one", major);
+            let session = async || sql::connect(&one.node, "app").await.unwrap();
+            let (blocker, monitor, repair) = (session().await, session().await, session().await);
+            let remind = async move || {
+                let mut launcher = Launcher::woken();
+                until("the delay", || launcher.is_due()).await;
+                launcher.remind(&monitor, "s").await.unwrap();
+            };
+            let until_waiting = async |count: u64| {
+                let waiting = "SELECT FROM pg_locks WHERE NOT granted";
+                eventually("a wait for the lock", async || {
+                    blocker.execute(waiting, &[]).await.unwrap() == count
+                })
+                .await;
+            };
+            one.sql(
+                "app",
+                "CREATE SUBSCRIPTION s CONNECTION 'host=/missing' PUBLICATION p WITH (connect = false)",
+            );
+
+            // ALTER SUBSCRIPTION reads the row before it waits for the lock.
+            blocker.batch_execute("BEGIN; COMMENT ON SUBSCRIPTION s IS NULL").await.unwrap();
+            let disable = async {
+                until_waiting(1).await;
+                repair.batch_execute("ALTER SUBSCRIPTION s DISABLE").await.unwrap();
+            };
+            let unblock = async {
+                until_waiting(2).await;
+                blocker.batch_execute("ROLLBACK").await.unwrap();
+            };
+            tokio::join!(remind(), disable, unblock);
+            remind().await;
+            assert_eq!(one.sql("app", "SELECT subenabled FROM pg_subscription").trim(), "f");
+
+            // This does not wake the launcher, which would sleep for three minutes.
+            one.until(
+                "app",
+                "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'LogicalLauncherMain'",
+            );
+            one.sql("app", "UPDATE pg_subscription SET subenabled = true");
+            remind().await;
+            until("a worker", || one.log().contains("could not connect to the publisher")).await;
+        }
     });
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use pgleap_host::fence::hold;
 use pgleap_host::task::{Task, lock};
 use pgleap_postgres::sql;
 use pgleap_postgres::subscriptions::{self, Launcher};
@@ -42,15 +41,12 @@ impl Task for Advance {
 /// another one to attach, the launcher forgets to restart it.
 async fn wake_launcher(node: &Node, name: &str, launcher: &mut Launcher) -> Result<()> {
     let session = sql::connect_any(node).await?;
-    if subscriptions::without_worker(&session, name).await?.is_none() {
-        launcher.is_done();
-    } else if launcher.is_due() {
-        // A switchover disables subscriptions under this lock. The second check within the lock keeps the
-        // agent from enabling one after that.
-        let _held = hold(node).await;
-        if let Some(database) = subscriptions::without_worker(&session, name).await? {
-            launcher.remind(&sql::connect(node, &database).await?, name).await?;
+    match subscriptions::without_worker(&session, name).await? {
+        None => launcher.is_done(),
+        Some(database) if launcher.is_due() => {
+            launcher.remind(&sql::connect(node, &database).await?, name).await?
         }
+        Some(_) => {}
     }
     Ok(())
 }
