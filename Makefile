@@ -17,6 +17,7 @@ help:
 	@echo 'make simulate          the simulation with SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make swarm             real fleets with random features, DDL and faults: SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make bench             measure a conversion and the pause of a switchover'
+	@echo 'make bench-scale       measure costs at sizes N and 10 N against their targets (as root); ROWS=x selects rows'
 	@echo 'make bench-apply       measure how fast a backlog is applied, and the latency after a switchover'
 	@echo 'make bench-copy        measure a logical copy, compared with a subscription and pgcopydb'
 	@echo 'make bench-idle        measure what an idle operation costs'
@@ -149,26 +150,29 @@ swarm: setup setup-versions build-tests
 
 bench: setup setup-addresses
 	$(CARGO) build --release --workspace --features benchmarks --bins
-	$(CARGO) run --release --features benchmarks --bin bench
-	$(CARGO) run --release --features benchmarks --bin bench -- secrets
-	$(CARGO) run --release --features benchmarks --bin bench -- large
+	$(CARGO) run --release --features benchmarks --bin bench -- upgrade secrets large
 	$(CARGO) run --release --features benchmarks --bin bench_tables
 	$(CARGO) build --workspace --bins --tests
 	tests/nextest.sh default --no-capture -E 'binary(=fleets) & test(/^(clients|other_ways|virtual_addresses|shared_poolers|by_hand)::/)'
 
+bench-scale: PROFILE ?= release
+bench-scale: setup-servers setup-compiler
+	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
+	$(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- scale $(ROWS)
+
 bench-apply: PROFILE ?= release
 bench-apply: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
-	$(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench_apply -- reads cached prewarm
+	$(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- reads cached prewarm
 
 bench-copy: PROFILE ?= release
 bench-copy: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
-	peer=$$(tests/setup/newest.sh /usr/bin/pgcopydb) && PATH="$${peer%/*}:$$PATH" $(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench_apply -- copy
+	peer=$$(tests/setup/newest.sh /usr/bin/pgcopydb) && PATH="$${peer%/*}:$$PATH" $(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- copy
 
 # With debug builds, like that of the release with which it compares.
 bench-idle: setup-releases
-	$(CARGO) run --features benchmarks --bin bench_apply -- idle
+	$(CARGO) run --features benchmarks --bin bench -- idle
 
 bench-group: setup-servers
 	$(CARGO) build --release -p pgleap -p pgleap-tests --features benchmarks --bins
@@ -192,4 +196,4 @@ clean:
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-quick setup-zookeeper setup-vip-manager setup-newest-major setup-metrics
-.PHONY: setup-newest-release setup-releases simulate swarm bench bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -37,16 +37,3 @@ pub fn table(header: &[&str]) -> Table {
     }
     table
 }
-
-/// The CPU time in seconds of these processes and their children, including those that have exited.
-pub fn cpu_time(pids: impl IntoIterator<Item = i32>) -> f64 {
-    let pids = Vec::from_iter(pids.into_iter().map(|pid| pid.to_string()));
-    let ticks = |entry: std::fs::DirEntry| {
-        // See proc(5).
-        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-        let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
-        let is_wanted = pids.iter().any(|pid| entry.file_name() == **pid || fields[1] == pid);
-        is_wanted.then(|| fields[11..15].iter().flat_map(|ticks| ticks.parse::<f64>()).sum::<f64>())
-    };
-    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(ticks).sum::<f64>() / 100.0
-}

@@ -38,7 +38,7 @@ async fn window(client: &Client, latencies: &mut Stalls) -> Result<()> {
 }
 
 pub async fn run() -> Result<()> {
-    let mut scenario = crate::operation(1).await?;
+    let mut scenario = crate::operation(1, TABLE_ROWS).await?;
     let (fleet, mut table) =
         (&scenario.fleet, table(&["latency, ms", "before: p50", "p99", "after: p50", "p99", "ratio of p99"]));
     busy::restart(fleet.old.primary(), &fleet.base, "128MB", READ_DELAY).await?;

@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use pgleap_tests::benchmark::{cpu_time, say, setting, table};
+use pgleap_tests::benchmark::{say, setting, table};
 use pgleap_tests::harness::reap::postmaster;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::stalls::Stalls;
 use pgleap_tests::switching;
+
+use crate::usage::Usage;
 
 /// The sessions of the last steps close within this time, and all report their statistics.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
@@ -41,7 +43,10 @@ pub async fn run() -> Result<()> {
 
         let session = primary.connect("postgres").await?;
         let activity = session.prepare(ACTIVITY).await?;
-        let times = || [postmaster(&primary.data_dir), scenario.fleet.agent_pid(&primary.name)].map(cpu_time);
+        let times = || {
+            [postmaster(&primary.data_dir), scenario.fleet.agent_pid(&primary.name)]
+                .map(|pid| Usage::of(pid).cpu)
+        };
         let (before, started, mut samples) =
             (times(), Instant::now(), vec![session.query_one(&activity, &[]).await?]);
         let seconds = setting("PGLEAP_BENCH_SECONDS").unwrap_or(60) as usize;
