@@ -66,6 +66,10 @@ const MADE: [(&str, &[&str]); 14] = [
             "ALTER TABLE whole DROP CONSTRAINT whole_pkey",
         ],
     ),
+    (
+        "retyped",
+        &["CREATE DOMAIN id int", "CREATE TABLE retyped (a int, b id PRIMARY KEY)", "DROP DOMAIN id CASCADE"],
+    ),
     ("later_part", &["CREATE TABLE later_part PARTITION OF whole FOR VALUES FROM (10) TO (20)"]),
     ("by_function", &["DO $$BEGIN EXECUTE 'CREATE TABLE by_function (a int)'; END$$"]),
     (

@@ -1,9 +1,12 @@
-//! The SQL functions that find a statement in a string, on one server.
+//! The SQL functions that find a statement in a string, and their cost, on one server.
 
-use pgleap_common::statements::{self, ddl};
+use pgleap_common::pg_version::PgVersion;
+use pgleap_common::statements::{self, ddl, identity};
+use tokio_postgres::Client;
 
 use crate::client::connect_as;
-use crate::pair::{TAG, server};
+use crate::pair::{TAG, server, server_with};
+use crate::postgres::Cluster;
 use crate::scenario;
 
 /// A string, and the statements in it that fire events.
@@ -50,19 +53,7 @@ const CASES: &[(&str, &[&str])] = &[
 fn statements_are_found_in_any_string() {
     scenario("ddl_text::statements_are_found_in_any_string", async || {
         let server = server("text", 15);
-        let client = connect_as(&server.node, "postgres", "app").await.unwrap();
-        let create = ddl::create(
-            pgleap_common::pg_version::PgVersion(server.node.major),
-            TAG,
-            [TAG, TAG],
-            &["follower"],
-            ddl::Policy::Carry,
-            true,
-        );
-        client
-            .batch_execute(&format!("{}; {create}", statements::create_marker(TAG).join("; ")))
-            .await
-            .unwrap();
+        let client = install(&server).await;
         let sql = format!(
             "SELECT ARRAY(SELECT coalesce(s ->> 'statement', '') FROM unnest({TAG}.ddl_statements($1, true)) AS s)"
         );
@@ -90,4 +81,41 @@ fn work_per_statement_does_not_grow_with_the_script() {
         });
         assert!(long[0] < 11 * short[0] && long[1] == 1, "rows read and splits: {short:?}, {long:?}");
     });
+}
+
+#[test]
+fn frequent_ddl_is_cheap() {
+    scenario("ddl_text::frequent_ddl_is_cheap", async || {
+        let server = server_with("cost", 15, "autovacuum = off");
+        server.sql("app", "DO $$ BEGIN FOR n IN 1..500 LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY)', n); END LOOP; END $$");
+        server.sql("app", "CREATE INDEX first ON t1 (id); CREATE INDEX second ON t1 (id)");
+        let client = install(&server).await;
+        client.batch_execute(&identity::create(PgVersion(15), TAG).join("; ")).await.unwrap();
+        let growth = async |counter: &str, statement: &str| {
+            let read = async || client.query_one(counter, &[]).await.unwrap().get::<_, i64>(0);
+            let before = read().await;
+            client.batch_execute(statement).await.unwrap();
+            read().await - before
+        };
+        let xids = "SELECT txid_snapshot_xmax(txid_current_snapshot())";
+        for statement in [
+            "CREATE TEMP TABLE a (id serial PRIMARY KEY)",
+            "SELECT; CREATE TEMP TABLE b AS SELECT",
+            "DROP TABLE a",
+        ] {
+            assert_eq!(growth(xids, statement).await, 1, "transaction IDs of {statement}");
+        }
+        client.batch_execute("BEGIN; DROP INDEX first").await.unwrap();
+        let rows = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_all_tables WHERE relid = 'pg_class'::regclass";
+        let rows = growth(rows, "DROP INDEX second").await;
+        assert!(rows < 100, "DROP INDEX has read {rows} rows of pg_class");
+    });
+}
+
+async fn install(server: &Cluster) -> Client {
+    let client = connect_as(&server.node, "postgres", "app").await.unwrap();
+    let create =
+        ddl::create(PgVersion(server.node.major), TAG, [TAG, TAG], &["follower"], ddl::Policy::Carry, true);
+    client.batch_execute(&format!("{}; {create}", statements::create_marker(TAG).join("; "))).await.unwrap();
+    client
 }

@@ -173,6 +173,10 @@ CREATE TRIGGER g BEFORE INSERT ON m FOR EACH ROW EXECUTE FUNCTION f();
 CREATE TABLE kept (LIKE m INCLUDING ALL);
 DROP TABLE m, other;
 
+-- case: temporary_tables_among_others
+CREATE TEMP TABLE a (id int) \; CREATE TABLE m (id int PRIMARY KEY) \; DROP TABLE a \; CREATE TABLE n (v text);
+DO $$ BEGIN EXECUTE 'CREATE TEMP TABLE a (id int); CREATE TABLE o (id int)'; CREATE TEMP TABLE b (); ALTER TABLE o ADD v int; END $$;
+
 -- case: unlogged_and_back
 CREATE TABLE m (id int PRIMARY KEY);
 CREATE TABLE stays_unlogged (id int PRIMARY KEY);

@@ -30,8 +30,8 @@ pub fn schema(publication: &str) -> String {
 }
 
 /// Statements after which a table may lack a usable identity. Those in `TABLE_TAGS` name the tables that they
-/// changed. After those in `OTHERS` the trigger checks every table. DROP TABLE is missing, because it is
-/// frequent and takes no column from another table.
+/// changed. After those in `OTHERS` the trigger checks every table that it has locked. DROP TABLE is missing,
+/// because it is frequent and takes no column from another table.
 const TABLE_TAGS: &str = "'CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SCHEMA'";
 const OTHERS: &str = "'ALTER TYPE', 'DROP INDEX', 'DROP TYPE', 'DROP DOMAIN', 'DROP EXTENSION', 'DROP SCHEMA', 'DROP FUNCTION', \
     'DROP COLLATION', 'DROP OPERATOR CLASS', 'DROP OPERATOR FAMILY', 'DROP OWNED'";
@@ -71,16 +71,19 @@ fn after_ddl(publication: &str) -> String {
          SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
-  IF to_regproc('{marks}.is_restored') IS NOT NULL THEN
-    IF {marks}.is_restored() THEN RETURN; END IF;
-  END IF;
   IF tg_tag IN ({TABLE_TAGS}) THEN
+    PERFORM FROM pg_event_trigger_ddl_commands() WHERE schema_name <> 'pg_temp';
+    IF NOT FOUND THEN RETURN; END IF;
     changed := ARRAY(WITH RECURSIVE touched AS (
       SELECT objid FROM pg_event_trigger_ddl_commands() \
       WHERE classid = 'pg_class'::regclass AND schema_name <> 'pg_temp'
       UNION SELECT i.inhrelid FROM touched JOIN pg_inherits i ON i.inhparent = objid) SELECT objid FROM touched);
   ELSE
-    changed := ARRAY(SELECT oid FROM {schema}.unusable);
+    changed := ARRAY(SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+      AND mode IN ('ShareUpdateExclusiveLock', 'AccessExclusiveLock'));
+  END IF;
+  IF to_regproc('{marks}.is_restored') IS NOT NULL THEN
+    IF {marks}.is_restored() THEN RETURN; END IF;
   END IF;
   FOR t IN SELECT oid, nspname, relname, wanted FROM {schema}.unusable WHERE oid = ANY (changed) LOOP
     BEGIN

@@ -212,17 +212,32 @@ RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messag
 DECLARE
   role name := current_setting('pgleap.role');
   settings jsonb := current_setting('pgleap.caller_settings');
-  is_replay boolean := {schema}.is_replay();
+  is_replay boolean;
+  is_temporary boolean := false;
   dropped jsonb;
   rewrites jsonb;
   context text;
   sources jsonb[] := '{}';
 BEGIN
+  GET DIAGNOSTICS context = PG_CONTEXT;
+  -- Applications create temporary tables at a high rate, so this comes before any other function is compiled.
+  IF TG_TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE INDEX')
+    AND current_setting('pgleap.applying', true) IS DISTINCT FROM 'on'
+  THEN
+    PERFORM FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp';
+    is_temporary := NOT FOUND;
+    -- In a string of several statements, this one has to be counted.
+    IF is_temporary AND strpos(context, ';') = 0
+      AND (split_part(context, E'\n', 2) ^@ 'SQL ' OR strpos(rtrim(current_query(), E'; \n'), ';') = 0)
+    THEN
+      RETURN;
+    END IF;
+  END IF;
   IF {schema}.is_internal(TG_TAG) OR {schema}.is_identity_change(role) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
   IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;
   END IF;
-  GET DIAGNOSTICS context = PG_CONTEXT;
+  is_replay := {schema}.is_replay();
   dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
   rewrites := {schema}.take('rewritten ' || {schema}.frame(context), '{}');
   IF TG_TAG <> 'SELECT INTO' AND NOT is_replay THEN
@@ -231,6 +246,8 @@ BEGIN
     PERFORM set_config('pgleap.columns',
       CASE WHEN cardinality(sources) = 1 AND sources[1] ->> 'outline' !~ '\(' THEN 'off' ELSE 'on' END, true);
   END IF;
+  -- Saves the transaction ID of the block.
+  IF is_temporary OR TG_TAG = 'DROP TABLE' AND dropped -> 'keys' = '{}' AND NOT is_replay THEN RETURN; END IF;
   BEGIN
     PERFORM {schema}.record(TG_TAG, sources, role, settings, dropped, rewrites);
   EXCEPTION WHEN SQLSTATE 'PGLEA' OR transaction_rollback THEN
