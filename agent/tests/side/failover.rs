@@ -2,13 +2,13 @@
 
 use pgleap_agent::step::{self, Probe};
 use pgleap_host::fence::{self, early_guard, rewind};
-use pgleap_host::pg::standby;
+use pgleap_host::pg::{control, standby};
 use pgleap_host::upgrade::node_settings;
 use pgleap_postgres::sql;
 use pgleap_postgres::subscriptions::Launcher;
 use pgleap_proto::node::{Conninfo, Node, Patroni};
 use pgleap_proto::step::action::Kind;
-use pgleap_proto::step::{Action, Moved, StartReplica};
+use pgleap_proto::step::{Action, Moved, StartReplica, StopReplica};
 
 use crate::client::{connect, connect_as, is_kept_out};
 use crate::pair::{OPERATION, Scratch, fence_node, server};
@@ -163,6 +163,22 @@ fn fence_admits_a_rewind_only_where_no_table_is_writable() {
 
         place.undo(fence_node(&node, "follower")).await;
         assert_eq!(server.sql("postgres", "SELECT count(*) FROM pg_db_role_setting").trim(), "0");
+    });
+}
+
+#[test]
+fn standby_is_stopped_only_after_a_slow_record() {
+    scenario("failover::standby_is_stopped_only_after_a_slow_record", async || {
+        let one = server("one", 15);
+        one.sql("postgres", "ALTER SYSTEM SET recovery_min_apply_delay = '40s'");
+        let two = one.replica("two");
+        two.until("postgres", IS_STREAMING);
+        one.sql("app", "CREATE TABLE t ()");
+        one.run("pg_ctl", &["-D", &one.node.data_dir, "stop"]);
+        let control = async |node: &Node| control::read(node, node.data_dir.as_ref()).await.unwrap();
+        let stop = StopReplica { node: Some(two.node.clone()), leader: Some(control(&one.node).await) };
+        Scratch::new().step(Kind::StopReplica(stop)).await.unwrap();
+        assert_eq!(control(&two.node).await.checkpoint_lsn, control(&one.node).await.checkpoint_lsn);
     });
 }
 

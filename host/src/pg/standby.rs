@@ -141,9 +141,17 @@ pub struct Receiver {
     pub port: u32,
     /// End of the last replayed record.
     pub replayed: Lsn,
+    /// End of the WAL that has arrived by streaming.
+    pub received: Lsn,
 }
 
 impl Receiver {
+    /// Whether replay, which has stood still for this long, may yet pass `target` without more WAL. One record can take
+    /// minutes, such as that of `DROP DATABASE`.
+    pub fn may_pass(&self, target: Lsn, stalled: Duration) -> bool {
+        self.received > target && stalled < REPLAY_STALL_TIMEOUT
+    }
+
     /// Whether WAL streams in.
     pub fn is_streaming(&self) -> bool {
         self.status == "streaming"
@@ -154,7 +162,7 @@ impl Receiver {
 pub async fn receiver(session: &Session) -> Result<Receiver> {
     // Reads the replay position in a subquery, so that there is a row even without a receiver.
     let sql = "SELECT coalesce(r.status, ''), coalesce(r.received_tli, 0), coalesce(r.sender_host, ''), \
-               coalesce(r.sender_port, 0), l.lsn::text AS replayed \
+               coalesce(r.sender_port, 0), l.lsn::text AS replayed, pg_last_wal_receive_lsn()::text AS received \
                FROM (SELECT pg_last_wal_replay_lsn() AS lsn) l LEFT JOIN pg_stat_wal_receiver r ON true";
     let row = session.query_one(sql, &[]).await.with_context(|| "could not read pg_stat_wal_receiver")?;
     Ok(Receiver {
@@ -163,6 +171,7 @@ pub async fn receiver(session: &Session) -> Result<Receiver> {
         host: row.get(2),
         port: row.get::<_, i32>(3).unsigned_abs(),
         replayed: sql::lsn(&row, "replayed")?,
+        received: sql::lsn(&row, "received")?,
     })
 }
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgleap_host::pg::control;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::{control, standby};
 use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{ControlData, Node};
@@ -22,8 +22,7 @@ use pgleap_system::wait::Wait;
 
 use crate::step::{Probe, Step};
 
-/// Longest wait without any replay. The standby replays what it has received without the primary, and cannot
-/// receive more.
+/// Longest wait without any replay for a standby that has not received the checkpoint. It cannot receive more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// See [`StopReplica`].
@@ -79,7 +78,8 @@ impl Step for StopReplicaStep {
                 wait.restart();
                 cx.report.progress(now.0, target.0, "bytes", format!("replayed {now} of {target}"));
             }
-            if !wait.again().await {
+            wait.rest().await;
+            if wait.is_over() && !standby::receiver(&session).await?.may_pass(target, wait.elapsed()) {
                 cx.report.log(
                     "pgleap",
                     format!(

@@ -29,7 +29,7 @@ use pgleap_system::wait::Wait;
 
 use crate::step::{Probe, Step};
 
-/// The step fails if recovery makes no progress for this long.
+/// The step fails if recovery makes no progress for this long, and WAL is missing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// See [`RecoverTo`].
@@ -178,6 +178,7 @@ impl RecoverToStep {
             if session.as_ref().is_none_or(|session| session.is_closed()) {
                 session = sql::connect_any(node).await.ok();
             }
+            let mut has_wal = false;
             if let Some(session) = &session
                 && let Ok(in_recovery) = sql::in_recovery(session).await
             {
@@ -190,6 +191,7 @@ impl RecoverToStep {
                     last = now.replayed;
                     stall.restart();
                 }
+                has_wal = now.may_pass(target, stall.elapsed());
                 let from = *from.get_or_insert(last);
                 cx.report.progress(
                     last.since(from),
@@ -198,7 +200,8 @@ impl RecoverToStep {
                     "recovering to the target LSN",
                 );
             }
-            if !stall.again().await {
+            stall.rest().await;
+            if stall.is_over() && !has_wal {
                 let (detail, hint) = if last >= target {
                     (
                         "It has replayed all WAL before the target. Recovery can stop only when the \
@@ -208,7 +211,7 @@ impl RecoverToStep {
                     )
                 } else {
                     (
-                        "No WAL arrives from its upstream server.",
+                        "No WAL arrives from its upstream server, or its replay is blocked.",
                         "Fix the error in the server log, then retry.",
                     )
                 };
