@@ -28,7 +28,7 @@ pub struct Finish {
     /// Major version to keep; required if writes never moved to the new cluster
     #[arg(long, value_name = "MAJOR")]
     stay_on: Option<u32>,
-    /// "dependents": a slot, subscription, standby or foreign server may depend on the retired cluster. "no-synchronous-standby": commits may not wait for a standby during --take-port. Or a loss that the refusal names
+    /// "dependents": a slot, subscription, standby or foreign server may depend on the retired cluster. Or a loss that the refusal names
     #[arg(id = "consents", long = "accept", value_delimiter = ',', value_name = "WHAT", value_parser = consent)]
     accept: Vec<String>,
     /// Do not wait for completion
@@ -105,11 +105,8 @@ impl Finish {
 }
 
 fn consent(value: &str) -> Result<String, &'static str> {
-    let is_valid = ["dependents", "no-synchronous-standby"].contains(&value)
-        || value.starts_with(pgleap_proto::states::LossKind::PREFIX);
-    is_valid
-        .then(|| value.to_owned())
-        .ok_or("expected \"dependents\", \"no-synchronous-standby\", or a loss that the dry run names")
+    let is_valid = value == "dependents" || value.starts_with(pgleap_proto::states::LossKind::PREFIX);
+    is_valid.then(|| value.to_owned()).ok_or("expected \"dependents\", or a loss that the dry run names")
 }
 
 /// States which cluster is kept and which is retired.

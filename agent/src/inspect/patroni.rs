@@ -2,9 +2,7 @@
 
 use pgleap_common::patroni::{Cluster, Status};
 use pgleap_host::fence;
-use pgleap_host::patroni::{
-    Daemon, member_name, permanent_slot, required_standbys, rest, source, strict_mode_obstacles,
-};
+use pgleap_host::patroni::{Daemon, member_name, permanent_slot, required_standbys, rest, source};
 use pgleap_proto::agent::{PatroniFacts, PatroniMember};
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_system::config::AgentConfig;
@@ -41,10 +39,6 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
     let file = fence::hba_file(node).await?.original()?;
     let daemon = Daemon::of(config, node, patroni)?;
     Ok(PatroniFacts {
-        strict_mode_obstacles: match daemon.takes_over() {
-            true => strict_mode_obstacles(&dynamic, &status, &cluster),
-            false => Vec::new(),
-        },
         registers_service: daemon.registers_service(),
         holds_address: daemon.holds_address(),
         error: String::new(),

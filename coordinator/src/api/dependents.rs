@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use pgleap_core::apply_health::NO_SYNCHRONOUS_STANDBY;
 use pgleap_core::neighbors::{self, Dependent, Report};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status};
@@ -18,10 +17,8 @@ use super::blockers::first_items;
 use super::error::{UNCHANGED, find, precondition, refused};
 use crate::explain::{explain_status, no_response};
 
-/// A value of `finish --accept`.
+/// The value of `finish --accept`.
 pub(super) const DEPENDENTS: &str = "dependents";
-/// The values of `finish --accept` that are not losses.
-pub(super) const FINISH_CONSENTS: [&str; 2] = [DEPENDENTS, NO_SYNCHRONOUS_STANDBY];
 /// A switchover only reports the result, and may be an urgent rollback.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,7 +55,6 @@ impl Api {
             true => Box::pin(self.check_replaceable(operation)).await?,
             false => Vec::new(),
         };
-        check_synchronous(&members, accepted)?;
         let Some(topology) =
             operation.plan.traffic_topology().filter(|_| accepted.iter().all(|value| value != DEPENDENTS))
         else {
@@ -201,22 +197,6 @@ impl Api {
     }
 }
 
-/// Refuses a takeover during which commits would not wait for a standby.
-fn check_synchronous(members: &[PatroniFacts], accepted: &[String]) -> Result<(), Diagnostic> {
-    let names = Vec::from_iter(
-        members.iter().flat_map(|member| &member.strict_mode_obstacles).map(|name| format!("{name:?}")),
-    );
-    if names.is_empty() || accepted.iter().any(|value| value == NO_SYNCHRONOUS_STANDBY) {
-        return Ok(());
-    }
-    Err(Diagnostic::new(Code::DependentsRemain, "cannot keep replication synchronous during the finish")
-        .with_detail(format!(
-            "These WAL receivers are not Patroni members: {}. A failure of the leader could lose commits. {UNCHANGED}",
-            names.join(", ")
-        ))
-        .with_hint(format!("Stop them until the finish is complete, or add --accept {NO_SYNCHRONOUS_STANDBY}.")))
-}
-
 /// The clients that find the primary by the old scope's leader, which is missing during a takeover.
 fn dcs_clients(members: &[PatroniFacts], old_host: &str, new_host: &str) -> Vec<String> {
     let mut found = Vec::new();
@@ -245,15 +225,6 @@ fn lines(kinds: &[Vec<Dependent>]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn asynchronous_takeover_needs_its_own_consent() {
-        let members =
-            [PatroniFacts { strict_mode_obstacles: vec!["barman".into()], ..PatroniFacts::default() }];
-        assert!(check_synchronous(&[PatroniFacts::default()], &[]).is_ok());
-        assert!(check_synchronous(&members, &[DEPENDENTS.into()]).is_err());
-        assert!(check_synchronous(&members, &[NO_SYNCHRONOUS_STANDBY.into()]).is_ok());
-    }
 
     #[test]
     fn only_an_address_that_stays_on_its_host_survives_a_takeover() {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::blockers::{Source, refusal, validate_accept};
-use super::dependents::FINISH_CONSENTS;
+use super::dependents::DEPENDENTS;
 use super::error::{UNCHANGED, find, internal, invalid, operation_of, precondition, refused};
 use super::propose::Target;
 use super::{Api, deletions};
@@ -191,7 +191,7 @@ impl Api {
         request: FinishRequest,
     ) -> Result<FinishReply, Status> {
         let FinishRequest { name, request_id, stay_on, accept, .. } = &request;
-        deletions::validate_accept(accept, &FINISH_CONSENTS)?;
+        deletions::validate_accept(accept, &[DEPENDENTS])?;
         let state = self.raft.read().await.map_err(refused)?.state;
         // The request is repeated after it succeeded: return the same reply, whatever the operation's state.
         if state.requests.get(request_id).is_none() {
@@ -199,8 +199,8 @@ impl Api {
             stays_on(found, *stay_on).map_err(precondition)?;
             if may_finish(found) {
                 self.check_dependents(found, accept, request.take_port).await.map_err(precondition)?;
-                for value in accept.iter().filter(|value| FINISH_CONSENTS.contains(&value.as_str())) {
-                    let detail = format!("finish --accept {value}");
+                if accept.iter().any(|value| value == DEPENDENTS) {
+                    let detail = format!("finish --accept {DEPENDENTS}");
                     self.record(peer, Note::new(CONSENT, &found.plan.cluster, &found.id, detail)).await?;
                 }
             }

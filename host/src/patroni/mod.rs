@@ -17,6 +17,7 @@ mod streams;
 mod takeover;
 pub mod takeover_files;
 pub mod takeover_guard;
+pub mod takeover_pin;
 mod template;
 mod validator;
 
@@ -35,7 +36,7 @@ pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
 pub use membership::{check_config_dir, check_has_leader, disabled, permanent_slot, required_standbys};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
-pub use takeover::{Takeover, strict_mode_obstacles};
+pub use takeover::Takeover;
 
 /// A problem of a file or of `agent.toml` that has the code of the check that reports it.
 fn complaint(problem: impl Into<String>, hint: impl Into<String>) -> Complaint {

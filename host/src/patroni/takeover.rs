@@ -21,15 +21,16 @@ use super::daemon::DYNAMIC_CONFIG_CACHE;
 use super::membership::{disabled, is_on, is_primary, rename};
 use super::port::HeldPort;
 use super::takeover_files::{lost_edit, member_file, set_options};
-use super::{Daemon, rest};
+use super::{Daemon, rest, takeover_pin as pin};
 use crate::pg::ctl::{self, ServerState};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// Instead, on a host that reaches no other member. Its Patroni waits for the DCS.
+const ISOLATED_TIMEOUT: Duration = Duration::from_secs(900);
+/// How long the leader's agent may take to pin the synchronous standbys.
+const PIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// The key of the dynamic configuration that distinguishes pgleap's pause from the operator's.
 pub(super) const OWN_PAUSE: &str = "pgleap_paused";
-const STRICT: &str = "synchronous_mode_strict";
-/// Has the operator's value of [`STRICT`] in an array, because a patch cannot store null.
-const SAVED_STRICT: &str = "pgleap_strict";
 
 /// The move of one member.
 pub struct Takeover<'a> {
@@ -96,6 +97,12 @@ impl Takeover<'_> {
         all.into_iter().flatten().filter(|status| status.patroni.scope == scope).collect()
     }
 
+    async fn is_isolated(&self) -> bool {
+        let others = self.members.iter().filter(|at| **at != self.old.patroni);
+        let others = join_all(others.map(|at| new_member(&self.cx.config, self.new.node, at))).await;
+        !others.is_empty() && others.iter().all(Option::is_none)
+    }
+
     /// Stops the new service, and writes the file of the old one.
     async fn leave(&self, before: &Daemon<'_>) -> Result<Option<HeldPort>> {
         let Takeover { cx, old, new, .. } = self;
@@ -107,30 +114,10 @@ impl Takeover<'_> {
             if self.statuses(old.scope()).await.is_empty() {
                 self.remove_keys(new.file()?, old.scope(), "").await?;
             }
-            let dynamic = before.dynamic().await?;
-            if dynamic["pause"] != true {
-                let cluster: Cluster = before
-                    .rest()
-                    .get("/cluster")
-                    .await
-                    .with_context(|| "could not list Patroni's members")?;
-                let leader =
-                    self.statuses(new.scope()).await.into_iter().find(is_primary).ok_or_else(|| {
-                        StepError::new(
-                            Code::PatroniTakeoverFailed,
-                            "the leader of the new cluster does not respond",
-                        )
-                        .with_hint("Retry when the cluster has a leader.")
-                    })?;
-                for name in strict_mode_obstacles(&dynamic, &leader, &cluster) {
-                    cx.report
-                        .log("pgleap", format!("not setting {STRICT}, because \"{name}\" is not a member"));
-                }
-                before.patch(&pause(&dynamic, &leader, &cluster)).await?;
-            }
-            before.wake_all(&cx.config).await;
+            let dynamic = self.pause(before).await?;
             self.until("been paused on all members", || async {
-                cached(new.node).is_ok_and(|dynamic| dynamic["pause"] == true)
+                cached(new.node)
+                    .is_ok_and(|cached| cached["pause"] == true && cached[pin::KEY] == dynamic[pin::KEY])
                     && self.statuses(new.scope()).await.iter().all(|status| status.pause)
             })
             .await?;
@@ -142,6 +129,41 @@ impl Takeover<'_> {
         durable::stage(old.file()?, text.as_bytes(), &model).with_context(context)?;
         durable::sync_parent(old.file()?).with_context(context)?;
         before.stop_and_hold(cx).await
+    }
+
+    /// Pauses the new cluster, and has its synchronous standbys pinned. Returns the resulting dynamic configuration.
+    async fn pause(&self, daemon: &Daemon<'_>) -> Result<Value> {
+        let no_leader = |what: &str| {
+            StepError::new(Code::PatroniTakeoverFailed, format!("the leader of the new cluster {what}"))
+                .with_hint("Retry when the cluster has a leader whose agent is running.")
+        };
+        if daemon.dynamic().await?["pause"] != true {
+            if !self.statuses(daemon.scope()).await.iter().any(is_primary) {
+                return Err(no_leader("does not respond"));
+            }
+            daemon.patch(&json!({"pause": true, OWN_PAUSE: true, pin::KEY: null})).await?;
+        }
+        let wait = Wait::of(PIN_TIMEOUT);
+        loop {
+            let dynamic = daemon.dynamic().await?;
+            daemon.wake_all(&self.cx.config).await;
+            if is_on(&dynamic, "synchronous_mode") && dynamic[pin::KEY].is_null() {
+                let cluster = daemon.rest().get("/cluster").await;
+                let cluster = cluster.with_context(|| "could not list Patroni's members")?;
+                daemon.patch(&json!({pin::KEY: pin::request(&cluster)})).await?;
+            } else if dynamic["pause"] == true && !pin::is_pending(&dynamic) {
+                return Ok(dynamic);
+            }
+            // Each round has all members run a cycle.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if wait.is_over() {
+                // While no member has moved, Patroni can fail over by itself.
+                if self.statuses(self.old.scope()).await.is_empty() {
+                    daemon.resume_after_takeover().await?;
+                }
+                return Err(no_leader("has not pinned its synchronous standbys"));
+            }
+        }
     }
 
     /// Waits until the member has its role in the old scope.
@@ -191,8 +213,11 @@ impl Takeover<'_> {
     }
 
     async fn until<F: Future<Output = bool>>(&self, what: &str, is_done: impl Fn() -> F) -> Result<()> {
-        let wait = Wait::of(TIMEOUT);
+        let (mut wait, isolated) = (Wait::of(TIMEOUT), Wait::of(ISOLATED_TIMEOUT));
         while !is_done().await {
+            if wait.left() < TIMEOUT / 2 && !isolated.is_over() && self.is_isolated().await {
+                wait.restart();
+            }
             if !wait.again().await {
                 let message = format!("Patroni of node {} has not {what}", self.new.node.name);
                 return Err(StepError::new(Code::PatroniTakeoverFailed, message)
@@ -220,43 +245,6 @@ impl Takeover<'_> {
 pub(super) async fn new_member(config: &AgentConfig, node: &Node, at: &Patroni) -> Option<Status> {
     let status: Status = rest(config, at).ok()?.get("/patroni").await.ok()?;
     [0, node.major].contains(&(status.server_version / 10_000)).then_some(status)
-}
-
-/// A leader whose members have left its scope would commit without them, unless it is in strict mode.
-fn needs_strict_mode(dynamic: &Value) -> bool {
-    is_on(dynamic, "synchronous_mode") && !is_on(dynamic, STRICT)
-}
-
-/// The leader's WAL receivers that are not members. In strict mode, commits could wait for one of them instead of a member.
-pub fn strict_mode_obstacles(dynamic: &Value, member: &Status, cluster: &Cluster) -> Vec<String> {
-    if !needs_strict_mode(dynamic) || !is_primary(member) {
-        return Vec::new();
-    }
-    let names =
-        member.replication.iter().map(|sender| sender["application_name"].as_str().unwrap_or_default());
-    // Those of pgleap end before the takeover.
-    let names = names.filter(|name| name.split('_').next() != Some("pgleap"));
-    names
-        .filter(|name| cluster.members.iter().all(|member| member.name != *name))
-        .map(str::to_owned)
-        .collect()
-}
-
-/// The patch that pauses the cluster.
-fn pause(dynamic: &Value, leader: &Status, cluster: &Cluster) -> Value {
-    let mut patch = json!({"pause": true, OWN_PAUSE: true});
-    if needs_strict_mode(dynamic)
-        && !leader.replication.is_empty()
-        && strict_mode_obstacles(dynamic, leader, cluster).is_empty()
-    {
-        patch[STRICT] = json!(true);
-        patch[SAVED_STRICT] = json!([dynamic[STRICT]]);
-    }
-    patch
-}
-
-pub(super) fn undo_strict_mode(dynamic: &Value) -> Option<Value> {
-    Some(json!({STRICT: dynamic[SAVED_STRICT].get(0)?, SAVED_STRICT: null}))
 }
 
 pub(super) fn cached(node: &Node) -> Result<Value> {
@@ -341,7 +329,7 @@ impl Daemon<'_> {
         }
     }
 
-    async fn dynamic(&self) -> Result<Value> {
+    pub(super) async fn dynamic(&self) -> Result<Value> {
         self.rest().get("/config").await.with_context(|| "could not read Patroni's dynamic configuration")
     }
 
@@ -357,40 +345,10 @@ impl Daemon<'_> {
     pub async fn resume_after_takeover(&self) -> Result<()> {
         let dynamic = self.dynamic().await?;
         if dynamic[OWN_PAUSE] == true {
-            let mut patch = undo_strict_mode(&dynamic).unwrap_or_default();
-            patch["pause"] = Value::Null;
-            patch[OWN_PAUSE] = Value::Null;
-            self.patch(&patch).await?;
+            self.patch(&json!({"pause": null, OWN_PAUSE: null, pin::KEY: null})).await?;
+        } else if dynamic[pin::KEY].is_object() {
+            self.patch(&json!({pin::KEY: null})).await?;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pgleap_common::patroni::Member;
-
-    use super::*;
-
-    #[test]
-    fn strict_mode_is_set_only_if_all_receivers_are_members() {
-        let members = ["a", "b", "c"].map(|name| Member { name: name.into(), ..Member::default() });
-        let cluster = Cluster { members: members.into(), ..Cluster::default() };
-        let synchronous = json!({"synchronous_mode": "quorum", STRICT: "off"});
-        for (dynamic, receivers, obstacles, is_set) in [
-            (&synchronous, "b c pgleap_1a2b3c_reverse", "", true),
-            (&synchronous, "b barman", "barman", false),
-            (&synchronous, "", "", false),
-            (&json!({"synchronous_mode": true, STRICT: true}), "b barman", "", false),
-            (&json!({}), "b barman", "", false),
-        ] {
-            let replication =
-                receivers.split_whitespace().map(|name| json!({"application_name": name})).collect();
-            let leader = Status { role: "primary".into(), replication, ..Status::default() };
-            assert_eq!(strict_mode_obstacles(dynamic, &leader, &cluster).join(" "), obstacles);
-            let patch = pause(dynamic, &leader, &cluster);
-            assert_eq!(patch[STRICT] == true, is_set, "{dynamic}: {receivers}");
-            assert_eq!(undo_strict_mode(&patch), is_set.then(|| json!({STRICT: "off", SAVED_STRICT: null})));
-        }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use pgleap_common::patroni::Status;
+use pgleap_common::patroni::{Status, document};
 use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::TakePort;
@@ -17,8 +17,9 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
 use super::Daemon;
-use super::membership::{is_on, is_primary, required_standbys};
-use super::takeover::{OWN_PAUSE, cached, new_member, undo_strict_mode};
+use super::membership::{is_on, is_primary};
+use super::takeover::{OWN_PAUSE, cached, new_member};
+use super::takeover_pin::{self as pin, Receivers, Remedy};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::standby;
 use crate::state::events;
@@ -29,8 +30,8 @@ use crate::task::{Scope, Task, table};
 const LEASE: Duration = Duration::from_secs(20);
 /// Exceeds the lease by more than two rounds of the primary's agent.
 const RESUME_DELAY: Duration = Duration::from_secs(35);
-/// How long commits wait for a synchronous standby in pgleap's strict mode.
-const STRICT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long commits wait for a pinned standby that has disconnected.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(15);
 const REST_TIMEOUT: Duration = Duration::from_secs(3);
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -87,7 +88,7 @@ fn is_election_safe(dynamic: &Value, scope: &str, others: &[Option<Status>]) -> 
     let running = Vec::from_iter(others.iter().flatten().filter(|other| other.state == "running"));
     running.iter().all(|other| !is_primary(other) && other.patroni.scope == scope)
         && (!is_on(dynamic, "synchronous_mode")
-            || required_standbys(dynamic) > 0 && running.len() + 1 >= others.len())
+            || pin::is_protected(dynamic) && running.len() + 1 >= others.len())
 }
 
 struct Guard {
@@ -105,14 +106,33 @@ impl Task for Guard {
         };
         let dynamic =
             if ctl::state(&node).await? == ServerState::Stopped { Value::Null } else { cached(&node)? };
-        if dynamic[OWN_PAUSE] != true || dynamic["pause"] != true {
-            *self = Guard::new(self.scope.clone());
-            return Ok(());
-        }
         let config = self.scope.config.clone();
         // In either scope, the member responds at the address of the old one.
         let member = Daemon::of(&config, &node, required(&old.patroni, "patroni")?)?;
-        let status = async |at: &Patroni| timeout(REST_TIMEOUT, new_member(&config, &node, at)).await.ok()?;
+        if dynamic[OWN_PAUSE] == true && dynamic["pause"] == true {
+            self.guard_pause(&member, &old_members, &dynamic).await?;
+        } else {
+            (self.unconfirmed, self.without_leader) = Default::default();
+        }
+        let pinned = timeout(REST_TIMEOUT, self.guard_pin(&member, &dynamic)).await;
+        pinned.with_context(|| "could not check the synchronous standbys")?
+    }
+}
+
+impl Guard {
+    fn new(scope: Scope) -> Guard {
+        let [unconfirmed, without_standby, without_leader] = Default::default();
+        Guard { scope, unconfirmed, without_standby, without_leader }
+    }
+
+    async fn guard_pause(
+        &mut self,
+        member: &Daemon<'_>,
+        old_members: &[Patroni],
+        dynamic: &Value,
+    ) -> Result<()> {
+        let (config, node) = (self.scope.config.clone(), member.node);
+        let status = async |at: &Patroni| timeout(REST_TIMEOUT, new_member(&config, node, at)).await.ok()?;
         let others = Vec::from_iter(old_members.iter().filter(|other| **other != member.patroni));
         let (own, others, view) = tokio::join!(
             status(&member.patroni),
@@ -121,8 +141,8 @@ impl Task for Guard {
         );
         if standby::is_configured(node.data_dir.as_ref()) {
             let is_safe = own.is_some_and(|own| own.patroni.scope == member.scope())
-                && is_election_safe(&dynamic, member.scope(), &others);
-            return self.guard_standby(&member, is_safe).await;
+                && is_election_safe(dynamic, member.scope(), &others);
+            return self.guard_standby(member, dynamic, is_safe).await;
         }
         let lock = match view {
             Ok(Ok(Some(view))) if view.member.role == "leader" => Lock::Held,
@@ -136,32 +156,47 @@ impl Task for Guard {
             // A fast shutdown would wait for the standbys.
             ctl::manager(&Node { patroni: None, ..node.clone() }).stop(StopMode::Immediate).await?;
             self.record("stopped its server, which has lost the leader lock while Patroni is paused");
-        } else if lock == Lock::Held
-            && let Some(patch) = undo_strict_mode(&dynamic)
-        {
-            let standbys = "SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')";
-            let standbys = timeout(REST_TIMEOUT, async {
-                sql::connect_any(&node).await.ok()?.execute(standbys, &[]).await.ok()
-            });
-            if self.without_standby.update(standbys.await == Ok(Some(0))) >= STRICT_TIMEOUT {
-                timeout(REST_TIMEOUT, member.patch(&patch))
-                    .await
-                    .with_context(|| "could not end strict mode")??;
-                self.record("ended synchronous_mode_strict, because no standby is left");
+        }
+        Ok(())
+    }
+
+    async fn guard_pin(&mut self, member: &Daemon<'_>, dynamic: &Value) -> Result<()> {
+        let (node, is_pinned) = (member.node, pin::is_pinned(member.node)?);
+        if dynamic.is_null() || !is_pinned && !pin::is_pending(dynamic) {
+            return Ok(());
+        }
+        if standby::is_configured(node.data_dir.as_ref()) {
+            return if is_pinned { pin::apply(node, None).await } else { Ok(()) };
+        }
+        let receivers = Receivers::read(&sql::connect_any(node).await?).await?;
+        if pin::is_pending(dynamic) && pin::is_pending(&member.dynamic().await?) {
+            return member.patch(&pin::response(receivers.pin(node, dynamic).await?)).await;
+        }
+        if self.without_standby.update(receivers.are_too_few()) < STANDBY_TIMEOUT {
+            return Ok(());
+        }
+        match receivers.remedy(dynamic) {
+            Remedy::Wait => {}
+            Remedy::Replace(names) => {
+                pin::apply(node, Some(&names)).await?;
+                self.record(&format!(
+                    "set synchronous_standby_names to {names}, because a standby has failed"
+                ));
+            }
+            Remedy::Unpin => {
+                // First, so that no standby is promoted without the commits that follow.
+                if dynamic[pin::KEY].is_object() {
+                    member.patch(&pin::response(false)).await?;
+                }
+                pin::apply(node, None).await?;
+                self.record("stopped waiting for its synchronous standbys, which have failed");
             }
         }
         Ok(())
     }
-}
 
-impl Guard {
-    fn new(scope: Scope) -> Guard {
-        let [unconfirmed, without_standby, without_leader] = Default::default();
-        Guard { scope, unconfirmed, without_standby, without_leader }
-    }
-
-    async fn guard_standby(&mut self, member: &Daemon<'_>, is_safe: bool) -> Result<()> {
-        let may_resume = if is_safe { self.lacks_leader(member).await } else { Ok(false) };
+    async fn guard_standby(&mut self, member: &Daemon<'_>, dynamic: &Value, is_safe: bool) -> Result<()> {
+        let may_resume = if is_safe { self.may_elect(member, dynamic).await } else { Ok(false) };
         if self.without_leader.update(may_resume == Ok(true)) >= RESUME_DELAY
             && !standby::receiver(&sql::connect_any(member.node).await?).await?.is_streaming()
         {
@@ -174,23 +209,29 @@ impl Guard {
     }
 
     /// No member that responds is in the temporary scope, so only `patronictl` can read both.
-    async fn lacks_leader(&self, member: &Daemon<'_>) -> Result<bool> {
+    async fn may_elect(&self, member: &Daemon<'_>, dynamic: &Value) -> Result<bool> {
         let new = Daemon::of(&self.scope.config, member.node, required(&member.node.patroni, "patroni")?)?;
         let file = member.file()?.to_string_lossy();
-        let list = Program::new(&new.takeover()?.patronictl).args([
-            "-c",
-            &file,
-            "list",
-            "--format=json",
-            "--",
-            member.scope(),
-            new.scope(),
-        ]);
-        let printed = list.env("LC_ALL", "C.UTF-8").within(LIST_TIMEOUT).run().await?.stdout;
+        let patronictl = &new.takeover()?.patronictl;
+        let patronictl =
+            || Program::new(patronictl).args(["-c", &file]).env("LC_ALL", "C.UTF-8").within(LIST_TIMEOUT);
+        let list = patronictl().args(["list", "--format=json", "--", member.scope(), new.scope()]);
+        let printed = list.run().await?.stdout;
         let scopes: serde_json::Result<Vec<Vec<Value>>> =
             serde_json::Deserializer::from_str(&printed).into_iter().collect();
         let scopes = scopes.with_context(|| "could not parse the output of \"patronictl list\"")?;
-        Ok(scopes.len() == 2 && scopes.iter().flatten().all(|member| member["Role"] != "Leader"))
+        let has = |members: &[Value], role: &str| members.iter().any(|member| member["Role"] == role);
+        let [old, temporary] = scopes.as_slice() else { return Ok(false) };
+        if has(old, "Leader") || has(temporary, "Leader") {
+            return Ok(false);
+        }
+        if !is_on(dynamic, "synchronous_mode") || has(old, "Sync Standby") || has(old, "Quorum Standby") {
+            return Ok(true);
+        }
+        // The leader may have committed alone, after the standbys had left its scope.
+        let printed = patronictl().args(["show-config", "--", new.scope()]).run().await?.stdout;
+        let dynamic = document(&printed, "patronictl show-config");
+        Ok(pin::is_protected(&dynamic.with_context(|| "could not read Patroni's dynamic configuration")?))
     }
 
     fn record(&self, action: &str) {
@@ -228,13 +269,14 @@ mod tests {
 
     #[test]
     fn election_must_not_lose_a_synchronous_commit() {
+        let pinned = document("{synchronous_mode: true, pgleap_synchronous: {protected: true}}", "").unwrap();
         let strict = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
         for (dynamic, other, expected) in [
-            (&strict, member("replica", "old", true), true),
-            (&strict, member("replica", "temporary", true), false),
-            (&strict, member("primary", "old", true), false),
-            (&strict, None, false),
-            (&json!({"synchronous_mode": true}), member("replica", "old", true), false),
+            (&pinned, member("replica", "old", true), true),
+            (&pinned, member("replica", "temporary", true), false),
+            (&pinned, member("primary", "old", true), false),
+            (&pinned, None, false),
+            (&strict, member("replica", "old", true), false),
             (&json!({}), None, true),
         ] {
             assert_eq!(

@@ -1,7 +1,6 @@
-//! Edits `postgresql.auto.conf` of a stopped server: the settings that belong to one node (port, socket,
-//! upstream).
+//! Edits `postgresql.auto.conf`: the settings that belong to one node (port, socket, upstream).
 //!
-//! The server must not run, because `ALTER SYSTEM` would overwrite the file.
+//! On a running server, a concurrent `ALTER SYSTEM` could overwrite the change.
 
 use std::path::Path;
 
@@ -15,14 +14,17 @@ pub fn edit(data_dir: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
 
 /// As [`edit`], for any file of settings.
 pub fn edit_file(path: &Path, changes: &[(&str, Option<&str>)]) -> Result<()> {
-    let old = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(e) => return Err(e).with_context(|| format!("could not read file \"{}\"", path.display())),
-    };
-    let new = edited(&old, changes);
+    let new = edited(&read(path)?, changes);
     pgleap_system::durable::rewrite(path, new.as_bytes())
         .with_context(|| format!("could not write file \"{}\"", path.display()))
+}
+
+/// The text of a file of settings, which may be missing.
+pub fn read(path: &Path) -> Result<String> {
+    match std::fs::read_to_string(path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        text => text.with_context(|| format!("could not read file \"{}\"", path.display())),
+    }
 }
 
 /// The file's text with these settings replaced, or removed if their value is `None`.

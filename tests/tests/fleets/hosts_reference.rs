@@ -153,21 +153,40 @@ impl Journey<'_> {
         )?;
         eventually("a WAL receiver", STAGE_TIMEOUT / 5, async || leader.ssh("ls /run/wal/*").map(Some))
             .await?;
-        let refused = fleet.run(finish).await;
-        ensure!(
-            refused.as_ref().is_err_and(|error| error.to_string().contains("members: \"pg_receivewal\".")),
-            "{refused:?}"
-        );
-        leader.ssh("systemctl stop receiver")?;
+        // Keeps the leader in the temporary scope.
+        leader.ssh(
+            "cd /run/systemd/system; mkdir pgleap-patroni.service.d; printf '%s\\n' [Service] TimeoutStopSec=300 \
+             'ExecStop=sh -c \"until test -e /run/move; do sleep 1; done\"' >pgleap-patroni.service.d/hold.conf; systemctl daemon-reload",
+        )?;
+        let psql = |sql: &str| {
+            leader.ssh(&format!(
+                "cd /var/lib/postgresql/18/main; runuser -u postgres -- /usr/lib/postgresql/18/bin/psql -XAt \
+                 -h $(sed -n 5p postmaster.pid) -p $(sed -n 4p postmaster.pid) -c \"{sql}\""
+            ))
+        };
         let failure = async {
             let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
-            eventually("a member in the old scope", STAGE_TIMEOUT, async || {
-                moved("db1").or_else(|_| moved("db3")).map(Some)
+            eventually("a leader whose Patroni has no standbys", STAGE_TIMEOUT, async || {
+                moved("db1")?;
+                moved("db3")?;
+                let settings = "SELECT count(*) FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND sourcefile !~ 'auto'";
+                Ok((psql(settings)? == "0").then_some(()))
             })
             .await?;
-            leader.ssh(
-                "grep -F 'synchronous_mode_strict\": true' /var/lib/postgresql/18/main/patroni.dynamic.json",
-            )?;
+            let confirming =
+                || psql("SELECT application_name FROM pg_stat_replication WHERE sync_state <> 'async'");
+            let first = confirming()?;
+            ensure!(MEMBERS.contains(&first.as_str()), "commits wait for {first:?}");
+            // The startup process would start another WAL receiver.
+            let standby = fleet.hosts.machine(&first);
+            standby.ssh("pkill -STOP -u postgres -f startup && pkill -u postgres -f walreceiver")?;
+            eventually("the other member as the synchronous standby", STAGE_TIMEOUT / 5, async || {
+                let next = confirming()?;
+                Ok((next != first && MEMBERS.contains(&next.as_str())).then_some(()))
+            })
+            .await?;
+            standby.ssh("pkill -CONT -u postgres -f startup")?;
+            leader.ssh("touch /run/move")?;
             fleet.hosts.cut_off("db2")?;
             let since = Instant::now();
             eventually("a write without the operator", STAGE_TIMEOUT, async || {
@@ -350,7 +369,7 @@ impl Journey<'_> {
         let files = "cat /etc/patroni/patroni.yml /etc/systemd/system/patroni.service; sha256sum /etc/haproxy/*.cfg /etc/pgbouncer/*; \
             data=$(sed -n 's/ *data_dir: //p' /etc/patroni/patroni.yml); etc=/etc${data#/var/lib}; grep . $etc/pg_hba.conf; \
             grep -o '[a-z-]*[.]service' /proc/$(head -n 1 $data/postmaster.pid)/cgroup | head -n 1; \
-            grep -ls 'pgleap fence' $etc/* $data/*; find /var/lib/pgleap -path '*/agent/saved' -prune -o '(' ! -type d -o -empty ')' -print; \
+            grep -ls -e 'pgleap fence' -e pgleap.pinned $etc/* $data/*; find /var/lib/pgleap -path '*/agent/saved' -prune -o '(' ! -type d -o -empty ')' -print; \
             ls -d /etc/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; systemctl is-active confd";
         let mut all = self
             .members

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgleap_host::patroni::Daemon;
+use pgleap_host::patroni::{Daemon, takeover_pin};
 use pgleap_host::pg::ctl;
 use pgleap_host::pg::{auto_conf, settings, standby};
 use pgleap_host::pooler::restart::Neighbors;
@@ -89,11 +89,13 @@ impl TakePortStep {
             // An interrupted attempt may have left them paused.
             poolers.point(node).await?;
             daemon.resume_after_takeover().await?;
-            records::remove::<TakePort>(&cx.config.state_dir, &cx.operation, &node.name)?;
             daemon.wake_all(&cx.config).await;
             old_layout::adopt(cx, node, old, false).await?;
             daemon.change_port(moved.port).await?;
             checkpoint(node).await;
+            // Patroni has just written its file, with its own choice of synchronous standbys.
+            takeover_pin::unpin(node)?;
+            records::remove::<TakePort>(&cx.config.state_dir, &cx.operation, &node.name)?;
             poolers.pause(&moved).await;
             // A synchronous standby first waits for the leader to choose another.
             let (restarted, ()) = tokio::join!(daemon.restart(), wake(cx, &daemon));
