@@ -1,6 +1,8 @@
 //! Queries a server on another host with the node's own `psql`. So libpq's password file, TLS and authentication
 //! are exactly those that replication will use.
 
+use std::time::Duration;
+
 use pgleap_common::quote::conninfo;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
@@ -11,6 +13,8 @@ use serde::de::DeserializeOwned;
 use crate::Server;
 
 const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
+/// These end a connection to a lost host within a minute.
+const TIMEOUTS: &str = "connect_timeout=10 keepalives_idle=30 keepalives_interval=10 keepalives_count=3";
 
 /// What a server reports about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +77,18 @@ pub async fn query<T: DeserializeOwned>(
     serde_json::from_str(printed.stdout.trim()).with_context(|| {
         format!("could not parse the result from {} in database \"{database}\"", place(upstream))
     })
+}
+
+/// Runs commands that read WAL, without a limit of time or size, and passes on each line of their output.
+pub async fn read_wal(
+    node: &Node,
+    upstream: &Conninfo,
+    kind: Kind<'_>,
+    commands: &[String],
+    each: impl FnMut(&str),
+) -> Result<()> {
+    let ran = psql(node, upstream, kind, commands)?.within(Duration::MAX).each_line(each).await;
+    ran.map_err(|error| unreachable(node, upstream, "for its WAL", error))
 }
 
 /// Runs SQL and commands of the replication protocol in one database, up to the first error.
@@ -140,7 +156,7 @@ pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRe
         Kind::Logical(database) => (Some(database), "replication=database"),
         Kind::Sql(database) | Kind::Client(database) => (Some(database), ""),
     };
-    let target = format!("{} connect_timeout=10 {replication}", conninfo(login, database, "pgleap"));
+    let target = format!("{} {TIMEOUTS} {replication}", conninfo(login, database, "pgleap"));
     let psql = node.local_host()?.program("psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
     let psql = psql.args(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
     Ok(match kind {

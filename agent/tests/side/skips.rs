@@ -1,12 +1,13 @@
 //! Transactions that are skipped while no heartbeat is written.
 
-use pgleap_agent::replication::continuity::{self, skips};
+use pgleap_agent::replication::continuity::{self, Publisher, Successor, skips};
 use pgleap_common::statements::{advance_origin, set_subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{DatabaseSlot, EnableSubscriptions, Subscribe};
 use pgleap_proto::traffic::Side;
+use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result};
 
 use crate::client::connect_as;
@@ -26,7 +27,7 @@ struct Stream<'a> {
     pair: &'a Pair,
     source: Side,
     name: String,
-    slots: Vec<DatabaseSlot>,
+    request: Subscribe,
 }
 
 impl<'a> Stream<'a> {
@@ -44,13 +45,13 @@ impl<'a> Stream<'a> {
             }),
             publication: name.clone(),
             subscription: name.clone(),
-            slots: slots.clone(),
+            slots,
             ..Subscribe::default()
         };
         continuity::begin(&pair.place.context(), &request).await.unwrap();
         pair.server(source)
             .sql("app", &format!("SELECT pg_copy_logical_replication_slot('{name}_0', '{name}_0_t')"));
-        let stream = Stream { pair, source, name, slots };
+        let stream = Stream { pair, source, name, request };
         stream.resume();
         stream.check().await.unwrap();
         stream
@@ -68,7 +69,9 @@ impl<'a> Stream<'a> {
     fn stop(&self) {
         self.on_subscriber(&set_subscription(&self.name, false));
         self.pair.server(other(self.source)).until("app", "SELECT count(pid) = 0 FROM pg_stat_subscription");
-        self.pair.server(self.source).until("app", "SELECT NOT bool_or(active) FROM pg_replication_slots");
+        self.pair
+            .server(self.source)
+            .until("app", "SELECT NOT bool_or(active) FROM pg_replication_slots WHERE NOT temporary");
     }
 
     /// Waits until a new row has arrived.
@@ -145,6 +148,94 @@ fn restarts_and_switchovers_are_not_gaps() {
 }
 
 #[test]
+fn failed_check_is_a_gap_only_when_its_wal_is_gone() {
+    scenario("skips::failed_check_is_a_gap_only_when_its_wal_is_gone", async || {
+        let pair = pair().await;
+        let stream = Stream::attach(&pair, Side::Old).await;
+        // The check needs a free slot.
+        let fail = async |times: usize| {
+            stream.stop();
+            stream.on_publisher(
+                "SELECT pg_create_physical_replication_slot('full_' || n) FROM generate_series(3, 20) AS n",
+            );
+            stream.resume();
+            for _ in 0..times {
+                let error = stream.check().await.unwrap_err();
+                assert!(error.message.contains("slots are in use"), "{error}");
+            }
+        };
+        let drop_slots = |pattern: &str| {
+            stream.on_publisher(&format!(
+                "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name ~ '{pattern}'"
+            ))
+        };
+        fail(11).await;
+        let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+        assert!(error.message.contains("could not check for skipped"), "{error}");
+        drop_slots("^full");
+        stream.check().await.unwrap();
+        assert_eq!(stream.on_subscriber(&format!("SELECT count(*) FROM {TAG}.ddl WHERE tag = 'GAP'")), "0");
+
+        fail(1).await;
+        drop_slots("^full|_t$");
+        assert!(stream.check().await.unwrap_err().is(Code::ReplicationGap));
+        stream.take_gap();
+    });
+}
+
+#[test]
+fn trailing_slot_waits_for_an_open_transaction() {
+    scenario("skips::trailing_slot_waits_for_an_open_transaction", async || {
+        let pair = pair().await;
+        let stream = Stream::attach(&pair, Side::Old).await;
+        let publisher = Publisher::of(&stream.request, &stream.request.slots[0]).unwrap();
+        let open = connect_as(&pair.old.node, "client", "app").await.unwrap();
+        open.batch_execute(&format!("BEGIN; {INSERT}")).await.unwrap();
+        stream.on_publisher("SELECT pg_logical_emit_message(true, '', repeat('x', 20 << 20))");
+        let is_advanced = async || {
+            let to = stream.on_publisher("CHECKPOINT; SELECT pg_current_wal_flush_lsn()");
+            let reached =
+                format!("SELECT confirmed_flush_lsn >= '{to}' FROM pg_replication_slots WHERE slot_name");
+            pair.old.until("app", &format!("{reached} = '{TAG}_0'"));
+            publisher.advance_trailing(to.parse().unwrap()).await.unwrap();
+            stream.on_publisher(&format!("{reached} = '{TAG}_0_t'")) == "t"
+        };
+        assert!(!is_advanced().await);
+        open.batch_execute("COMMIT").await.unwrap();
+        assert!(is_advanced().await);
+    });
+}
+
+#[test]
+fn successor_replaces_the_trailing_slot_and_is_dropped_with_it() {
+    scenario("skips::successor_replaces_the_trailing_slot_and_is_dropped_with_it", async || {
+        let pair = pair().await;
+        let stream = Stream::attach(&pair, Side::Old).await;
+        let create = async || Successor::create(&stream.request, &stream.request.slots[0]).await.unwrap();
+        let copies = "SELECT confirmed_flush_lsn, temporary FROM pg_replication_slots WHERE slot_name ~ '_t'";
+        pair.old.until("app", "SELECT count(DISTINCT confirmed_flush_lsn) = 2 FROM pg_replication_slots");
+        let successor = create().await.unwrap();
+        let position = successor.confirmed;
+        stream.stop();
+        stream.on_publisher(INSERT);
+        stream.on_subscriber(&advance_origin(TAG, &stream.on_publisher("SELECT pg_current_wal_lsn()")));
+        stream.resume();
+        successor.replace().await.unwrap();
+        assert_eq!(stream.on_publisher(copies), format!("{position}|f"));
+        // The new slot has the skipped transaction.
+        let error = stream.check().await.unwrap_err();
+        assert!(error.detail.contains("was not applied"), "{error}");
+
+        let successor = create().await.unwrap();
+        let session = pgleap_postgres::sql::connect_any(&pair.old.node).await.unwrap();
+        pgleap_postgres::slots::drop(&session, &format!("{TAG}_0_t"), Evidence::Scratch).await.unwrap();
+        successor.replace().await.unwrap_err();
+        assert!(create().await.is_none());
+        assert_eq!(stream.on_publisher(copies), "");
+    });
+}
+
+#[test]
 fn slot_that_moved_before_the_start_is_a_gap() {
     scenario("skips::slot_that_moved_before_the_start_is_a_gap", async || {
         let pair = pair().await;
@@ -156,7 +247,7 @@ fn slot_that_moved_before_the_start_is_a_gap() {
         let enable = EnableSubscriptions {
             node: Some(pair.new.node.clone()),
             subscription: TAG.into(),
-            slots: stream.slots.clone(),
+            slots: stream.request.slots.clone(),
             target_lsn: origin.0,
         };
         pair.place.step(Kind::EnableSubscriptions(enable)).await.unwrap();

@@ -35,7 +35,7 @@ use pgleap_proto::node::Node;
 pub use apply::errors as configuration_errors;
 pub use children::{Activity, activity};
 pub use file::{Content, HbaFile};
-pub use node_lock::{exclude_migrations, exclude_switchovers, hold, hold_subscriptions};
+pub use node_lock::{exclude_migrations, exclude_switchovers, hold, hold_skip_check, hold_subscriptions};
 pub use read_only::Databases;
 pub use rewritten::{GuardRecord, resume};
 pub use schedulers::Scheduler;

@@ -24,6 +24,11 @@ pub async fn hold_subscriptions(node: &Node) -> OwnedMutexGuard<()> {
     acquire(format!("subscriptions of {}", node.id().0)).await
 }
 
+/// A third lock, for the check for skipped transactions, which has no time limit.
+pub async fn hold_skip_check(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(format!("skip check of {}", node.id().0)).await
+}
+
 /// For a whole switchover attempt. Waits for a migration of the node's functions that is in progress.
 pub async fn exclude_migrations(node: &Node) -> OwnedRwLockReadGuard<()> {
     migration_lock(node).read_owned().await

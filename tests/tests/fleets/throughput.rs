@@ -90,7 +90,12 @@ async fn prefetching_follows_a_load_that_is_bound_by_reads() -> Result<()> {
         until_rate(&scenario, "the end of the lag", |rate| !rate.is_lagging).await?;
 
         scenario.fleet.kill_agent(&subscriber.name);
-        publisher.until(DATABASE, "SELECT 1 FROM pg_replication_slots HAVING NOT bool_or(temporary)").await?;
+        publisher
+            .until(
+                DATABASE,
+                "SELECT 1 FROM pg_replication_slots HAVING NOT bool_or(temporary AND slot_name !~ '_t_')",
+            )
+            .await?;
         let behind = format!(
             "SELECT 1 FROM {}.marker HAVING max(at) < now() - interval '6s'",
             scenario.tag(writer).await?
@@ -98,9 +103,16 @@ async fn prefetching_follows_a_load_that_is_bound_by_reads() -> Result<()> {
         subscriber.until(DATABASE, &behind).await?;
         publisher.execute(DATABASE, MIGRATION).await?;
         scenario.fleet.start_agent(&subscriber.name).await?;
-        publisher.until(DATABASE, "SELECT 1 FROM pg_replication_slots WHERE temporary").await?;
+        publisher
+            .until(DATABASE, "SELECT 1 FROM pg_replication_slots WHERE temporary AND slot_name !~ '_t_'")
+            .await?;
         scenario.fleet.kill_agent(&publisher.name);
-        publisher.until(DATABASE, "SELECT 1 FROM pg_replication_slots HAVING NOT bool_or(temporary)").await?;
+        publisher
+            .until(
+                DATABASE,
+                "SELECT 1 FROM pg_replication_slots HAVING NOT bool_or(temporary AND slot_name !~ '_t_')",
+            )
+            .await?;
         scenario.fleet.start_agent(&publisher.name).await?;
         subscriber.until(DATABASE, "SELECT 1 WHERE current_setting('bgwriter_delay') = '11ms'").await?;
         scenario.until_repaired(writer).await?;

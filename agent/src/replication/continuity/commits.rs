@@ -1,29 +1,35 @@
 //! Compares the transactions that the publisher decodes for an interval with the subscriber's commit records, each of
 //! which has the position of its transaction on the publisher.
 
-use std::collections::HashSet;
-
 use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_common::statements::ddl::LOADING_LSN;
 use pgleap_common::statements::{PUBLISHABLE, schema_of};
 use pgleap_postgres::sql::{Session, ident, literal};
-use pgleap_postgres::upstream;
+use pgleap_postgres::upstream::{self, Kind};
 use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_system::deletions::{Evidence, Statement};
-use pgleap_system::error::{Result, WithContext, required};
+use pgleap_system::error::{Result, StepError, WithContext, required};
 
 use super::Attachment;
-use super::waldump::{self, Wal};
+use super::waldump::{self, Commit, Wal};
 
-/// The first transaction that ends after `from` and up to `to`, and has no commit record after `wal` on the subscriber.
-pub(super) async fn first_missing(
+pub(super) enum Verdict {
+    Complete,
+    /// The end of the first transaction without a commit record.
+    Missing(Lsn),
+    /// The WAL has been removed, so the interval can never be checked.
+    Unknown,
+}
+
+/// Looks for a commit record after `wal` on the subscriber for each transaction that ends after `from` and up to `to`.
+pub(super) async fn compare(
     of: &Attachment,
     slot: &DatabaseSlot,
     session: &Session,
     (from, to): (Lsn, Lsn),
     wal: Lsn,
-) -> Result<Option<Lsn>> {
+) -> Result<Verdict> {
     let (node, login) = (required(&of.request.node, "node")?, required(&of.request.publisher, "publisher")?);
     // The worker ignores a table until its resynchronization is complete. While a gap is being repaired, a change
     // of a missing row leaves no commit record. After a fold, the tables of slower streams have yet to catch up.
@@ -48,7 +54,8 @@ pub(super) async fn first_missing(
     // The messages of pgoutput are Commit (67), Insert (73), Update (85), Delete (68) and Truncate (84). Of the changes
     // in pgleap's schema only DDL counts; others may write nothing. No value fails to convert to SQL_ASCII.
     let decode = format!(
-        "SET client_encoding = 'SQL_ASCII'; WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
+        "SET client_encoding = 'SQL_ASCII'; \
+         COPY (WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
            ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), \
              'hex'))::bit(32)::bigint AS relation \
            FROM ({copy}) AS c, \
@@ -62,13 +69,28 @@ pub(super) async fn first_missing(
            HAVING bool_or(CASE WHEN nspname = {schema} THEN relname = 'ddl' AND kind = 73 \
              WHEN c.oid IS NOT NULL THEN kind IN (73, 85, 68, 84) \
              AND nspname || '.' || relname <> ALL ({ignored}::text[]) END)) \
-         SELECT to_json(ARRAY(SELECT lsn - '0/0' FROM commits WHERE lsn > '{from}' AND lsn <= '{to}' ORDER BY 1))"
+         SELECT lsn FROM commits WHERE lsn > '{from}' AND lsn <= '{to}' ORDER BY 1) TO STDOUT"
     );
-    let published: Vec<u64> = upstream::query(node, login, &slot.database, &decode).await?;
-    if published.is_empty() {
-        return Ok(None);
+    // First, because no slot retains the subscriber's WAL. A failure matters only if something was published.
+    let range = wal..waldump::flush(session).await?;
+    let mut applied = Vec::new();
+    let keep =
+        |commit: Commit| applied.extend(Some(commit.origin_lsn).filter(|lsn| (from..=to).contains(lsn)));
+    let dumped = Wal { node, timeline: of.timeline }.commits(range, keep).await;
+    applied.sort_unstable();
+    let mut missing = None;
+    let look_up = |line: &str| {
+        let lsn = line.parse::<Lsn>();
+        if !lsn.as_ref().is_ok_and(|lsn| applied.binary_search(lsn).is_ok()) {
+            missing.get_or_insert(lsn);
+        }
+    };
+    upstream::read_wal(node, login, Kind::Sql(&slot.database), &[decode], look_up).await?;
+    let missing = missing.transpose().map_err(|error| StepError::unspecified(error.to_string()))?;
+    match (missing, dumped) {
+        (None, _) => Ok(Verdict::Complete),
+        (Some(lsn), Ok(())) => Ok(Verdict::Missing(lsn)),
+        (Some(_), Err(_)) if waldump::is_removed(session, wal).await? => Ok(Verdict::Unknown),
+        (Some(_), Err(error)) => Err(error),
     }
-    let (range, mut applied) = (wal..waldump::flush(session).await?, HashSet::new());
-    Wal { node, timeline: of.timeline }.commits(range, |commit| applied.extend([commit.origin_lsn])).await?;
-    Ok(published.into_iter().map(Lsn).find(|lsn| !applied.contains(lsn)))
 }

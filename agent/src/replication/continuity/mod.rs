@@ -11,6 +11,7 @@
 //! | `permit.rs` | the file without which a subscription cannot log in |
 //! | `publisher.rs` | the subscriber's statements on the publisher's slots |
 //! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
+//! | `successor.rs` | replaces a trailing slot with a newer copy, which reads no WAL |
 //! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
 //! | `skips.rs` | finds the intervals in which a slot or an origin may have been moved |
 //! | `commits.rs` | checks that every transaction of such an interval was applied |
@@ -25,10 +26,12 @@ pub mod own_slots;
 pub(crate) mod permit;
 mod publisher;
 pub mod skips;
+mod successor;
 mod trail;
 mod waldump;
 
 use std::path::Path;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_proto::node::Node;
@@ -37,7 +40,8 @@ use serde::{Deserialize, Serialize};
 
 pub use attach::{after_failover, begin, begin_one, is_attached, set_attached};
 
-pub(crate) use publisher::Publisher;
+pub use publisher::Publisher;
+pub use successor::Successor;
 
 use pgleap_host::state::records::{self, Record};
 use pgleap_host::task::{Scope, Task, table};
@@ -87,6 +91,9 @@ pub fn start(host: &Scope) {
     });
 }
 
+/// How soon a round that reads WAL gives way to a restart or a failover.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
 struct Continuity(Scope, trail::Trail);
 
 #[async_trait]
@@ -95,9 +102,22 @@ impl Task for Continuity {
         let Continuity(scope, trail) = self;
         let Some(record) = scope.load::<Attachment>()? else { return Ok(()) };
         let node = required(&record.request.node, "node")?;
-        if record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot)) {
-            return trail.advance(&scope.config.state_dir, &scope.operation, &record).await;
+        let has_permits = || record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot));
+        if !has_permits() {
+            trail.drop_successors();
+            return attach::after_restart(&scope.config.state_dir, &scope.operation, &record).await;
         }
-        attach::after_restart(&scope.config.state_dir, &scope.operation, &record).await
+        let outdated = async {
+            loop {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+                if !has_permits() || scope.load::<Attachment>()?.as_ref() != Some(&record) {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::select! {
+            result = trail.advance(&scope.config.state_dir, &scope.operation, &record) => result,
+            result = outdated => result,
+        }
     }
 }

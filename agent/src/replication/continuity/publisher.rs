@@ -7,7 +7,7 @@ use pgleap_common::slot::SlotName;
 use pgleap_common::statements::{self};
 use pgleap_common::stream::Stream;
 use pgleap_postgres::sql::{ident, literal};
-use pgleap_postgres::upstream;
+use pgleap_postgres::upstream::{self, Kind};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Subscribe};
@@ -18,6 +18,12 @@ use serde::Deserialize;
 
 /// How long a slot may stay in use after its walsender was terminated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A failover waits for [`Publisher::follow_streams`]. The server completes a longer advance by itself.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An advance that reads no more WAL than this is always made.
+const CHEAP_BYTES: u64 = 16 << 20;
 
 /// A usable slot.
 #[derive(Debug, Clone, Copy, Deserialize)]
@@ -36,20 +42,22 @@ pub(crate) struct Slots {
     pub failover: bool,
 }
 
-pub(crate) struct Publisher<'a> {
+/// The publisher of one database.
+pub struct Publisher<'a> {
     subscriber: &'a Node,
     login: &'a Conninfo,
     slot: &'a DatabaseSlot,
 }
 
 impl<'a> Publisher<'a> {
+    /// That of a subscription.
     pub fn of(request: &'a Subscribe, slot: &'a DatabaseSlot) -> Result<Publisher<'a>> {
         let (subscriber, login) =
             (required(&request.node, "node")?, required(&request.publisher, "publisher")?);
         Ok(Publisher { subscriber, login, slot })
     }
 
-    pub async fn slots(&self) -> Result<Slots> {
+    pub(crate) async fn slots(&self) -> Result<Slots> {
         let slot = |name: &str| {
             format!(
                 "(SELECT json_build_object('confirmed', confirmed_flush_lsn - '0/0', 'active', active \
@@ -86,7 +94,7 @@ impl<'a> Publisher<'a> {
         let mut commands = vec![drop_slot(name), copy, advance(name, origin)];
         // A copy does not inherit the option.
         commands.extend(failover.then(|| format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", ident(name))));
-        self.run(&commands).await
+        self.read_wal(Kind::Logical(&self.slot.database), &commands).await
     }
 
     /// Replaces the slot with a new one. This waits for the transactions that are open on the publisher.
@@ -136,12 +144,15 @@ impl<'a> Publisher<'a> {
         let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!(
             "SELECT count({advance}(slot_name, lsn)) \
-             FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn FROM {} \
-             HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND NOT active AND confirmed_flush_lsn < lsn",
+             FROM (SELECT (array_agg(confirmed_flush_lsn ORDER BY confirmed_flush_lsn))[1] AS lsn, \
+               (array_agg(restart_lsn ORDER BY restart_lsn))[1] AS restart FROM {} \
+             HAVING count(confirmed_flush_lsn) = {count}) AS slowest, {} AND confirmed_flush_lsn < lsn AND {}",
             self.streams(),
-            usable(&self.slot.slot)
+            usable(&self.slot.slot),
+            is_worthwhile("lsn", "restart")
         );
-        upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
+        let advance = async { self.read_wal(Kind::Sql(&self.slot.database), &[sql]).await };
+        tokio::time::timeout(FOLLOW_TIMEOUT, advance).await.unwrap_or(Ok(()))
     }
 
     /// Drops the slots of streams that have been folded.
@@ -162,9 +173,16 @@ impl<'a> Publisher<'a> {
         )
     }
 
+    /// Advances the trailing slot, unless that would release too little WAL.
     pub async fn advance_trailing(&self, to: Lsn) -> Result<()> {
-        let sql = advance(&SlotName::Trailing(&self.slot.slot).to_string(), to);
-        upstream::query::<u8>(self.subscriber, self.login, &self.slot.database, &sql).await.map(drop)
+        let name = &self.slot.slot;
+        let restart = format!("(SELECT restart_lsn FROM {})", usable(name));
+        let sql = format!(
+            "{} AND {}",
+            advance(&SlotName::Trailing(name).to_string(), to),
+            is_worthwhile(&format!("'{to}'::pg_lsn"), &restart)
+        );
+        self.read_wal(Kind::Sql(&self.slot.database), &[sql]).await
     }
 
     /// The walsender of a host that is gone may still hold the slot.
@@ -186,7 +204,7 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    pub fn in_use(&self) -> StepError {
+    pub(crate) fn in_use(&self) -> StepError {
         StepError::new(
             Code::SlotInUse,
             format!("replication slot \"{}\" is in use by another server", self.slot.slot),
@@ -194,18 +212,28 @@ impl<'a> Publisher<'a> {
         .with_hint("Find it in pg_stat_replication on the publisher, and stop it.")
     }
 
+    async fn read_wal(&self, kind: Kind<'_>, commands: &[String]) -> Result<()> {
+        upstream::read_wal(self.subscriber, self.login, kind, commands, |_| ()).await
+    }
+
     async fn run(&self, commands: &[String]) -> Result<()> {
         upstream::replication_commands(self.subscriber, self.login, &self.slot.database, commands).await
     }
 }
 
-fn usable(name: &str) -> String {
+pub(super) fn usable(name: &str) -> String {
     format!(
         "pg_replication_slots s WHERE slot_name = {} AND NOT temporary AND confirmed_flush_lsn IS NOT NULL \
          AND {} IN ('reserved', 'extended') AND to_jsonb(s) ->> 'invalidation_reason' IS NULL",
         literal(name),
         pgleap_common::wal_status!()
     )
+}
+
+/// An advance reads all WAL from the slot's `restart_lsn`, which cannot pass an open transaction. So it has to release
+/// at least half of what it reads. `restart` is that position of a slot that is further ahead.
+fn is_worthwhile(to: &str, restart: &str) -> String {
+    format!("NOT active AND {to} - restart_lsn <= greatest({CHEAP_BYTES}, 2 * ({restart} - restart_lsn))")
 }
 
 fn advance(name: &str, to: Lsn) -> String {

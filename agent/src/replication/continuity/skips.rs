@@ -18,11 +18,9 @@ use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use serde::{Deserialize, Serialize};
 
+use super::Attachment;
+use super::commits::{self, Verdict};
 use super::publisher::Publisher;
-use super::{Attachment, commits};
-
-/// An interval counts as a gap after this many failures to read it from servers that respond.
-const MAX_FAILURES: u8 = 10;
 
 /// The origins are flushed, so that a crash cannot set them back.
 const ORIGINS: &str = concat!(
@@ -37,7 +35,7 @@ const ORIGINS: &str = concat!(
 const WORKERS: &str = "SELECT subid, pid, extract(epoch FROM backend_start)::bigint \
     FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) WHERE relid IS NULL AND received_lsn IS NOT NULL";
 
-/// Checks may overlap, so that a switchover never waits for one that hangs.
+/// The positions may be forgotten or updated during a check.
 static SAVING: Mutex<()> = Mutex::new(());
 
 /// How far one subscription has been checked.
@@ -49,7 +47,17 @@ struct Position {
     origin: u64,
     /// In the subscriber's WAL, before the commits of all later transactions.
     wal: u64,
+    /// Only earlier releases use it.
     failures: u8,
+    unfinished: Option<Unfinished>,
+}
+
+/// An interval of the publisher's WAL whose check has failed. It does not grow while the same worker runs.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct Unfinished {
+    worker: Option<(i32, i64)>,
+    from: u64,
+    to: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -90,6 +98,7 @@ pub(super) fn update(
 /// Records a gap, and fails, if a transaction was skipped since the last check. Otherwise returns the worker of each
 /// subscription: the result holds for as long as they run.
 pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec<Option<i32>>> {
+    let _checking = pgleap_host::fence::hold_skip_check(node).await;
     let attachment = || records::load::<Attachment>(state_dir, operation, &node.name);
     let stored = || records::load::<Checked>(state_dir, operation, &node.name);
     let Some(of) = attachment()? else { return Ok(Vec::new()) };
@@ -110,6 +119,7 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
             origin: sql::lsn(row, "origin")?.0,
             wal: sql::lsn(row, "wal")?.0,
             failures: 0,
+            unfinished: None,
         };
         pids.push(worker.map(|(pid, _)| pid));
         if !row.get::<_, bool>(1) && !by_slot.contains_key(&slot.slot) {
@@ -118,7 +128,7 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
         let last = by_slot.entry(slot.slot.clone()).or_insert(now);
         let now = Position { origin: now.origin.max(last.origin), ..now };
         let is_continuous = if worker.is_some() { worker == last.worker } else { now.origin == last.origin };
-        if is_continuous {
+        if is_continuous && last.unfinished.is_none() {
             *last = now;
         } else if outcome.is_ok() {
             outcome = check_interval(&of, slot, last, now).await;
@@ -145,23 +155,33 @@ async fn check_interval(
     if let Some(main) = slots.main.filter(|_| now.worker.is_some()) {
         now.origin = now.origin.max(main.confirmed);
     }
-    let Some(session) = connect(of, slot).await?.filter(|_| slots.trailing.is_some()) else {
+    let retained = slots.trailing.map(|trailing| trailing.confirmed.max(last.origin));
+    let from = last.unfinished.map(|earlier| earlier.from).or(retained);
+    let Some((session, from)) = connect(of, slot).await?.zip(from) else {
         tracing::info!(database = slot.database, "only heartbeats verify this restart of the apply worker");
         *last = now;
         return Ok(());
     };
-    let interval = (Lsn(last.origin), Lsn(now.origin));
-    let reason = match commits::first_missing(of, slot, &session, interval, Lsn(last.wal)).await {
-        Ok(None) => {
+    let same = last.unfinished.filter(|earlier| now.worker.is_some() && earlier.worker == now.worker);
+    let to = same.map_or(now.origin, |earlier| earlier.to);
+    let verdict = if from >= to {
+        Verdict::Complete
+    } else if retained.is_some_and(|retained| retained <= from) {
+        last.unfinished = Some(Unfinished { worker: now.worker, from, to });
+        let compared = commits::compare(of, slot, &session, (Lsn(from), Lsn(to)), Lsn(last.wal)).await;
+        compared.map_err(|error| error.context("could not check for skipped transactions"))?
+    } else {
+        Verdict::Unknown
+    };
+    let reason = match verdict {
+        Verdict::Complete => {
             *last = now;
             return Ok(());
         }
-        Ok(Some(lsn)) => format!("the transaction that ends at {lsn} was not applied"),
-        Err(error) if last.failures + 1 < MAX_FAILURES => {
-            last.failures += 1;
-            return Err(error.context("could not check for skipped transactions"));
+        Verdict::Missing(lsn) => format!("the transaction that ends at {lsn} was not applied"),
+        Verdict::Unknown => {
+            "the WAL around a restart of the apply worker was removed before its check".to_owned()
         }
-        Err(_) => "the WAL around a restart of the apply worker could not be read".to_owned(),
     };
     record_gap(of, &session, &reason).await?;
     *last = now;

@@ -6,20 +6,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgleap_common::unsplit;
-use pgleap_host::fence::pause_window;
+use pgleap_host::fence::{self, pause_window};
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
+use pgleap_proto::step::{DatabaseSlot, Subscribe};
 use pgleap_system::error::{Result, WithContext, required};
 use tokio::time::Instant;
 
 use super::publisher::Publisher;
-use super::{Attachment, skips};
+use super::{Attachment, Successor, skips};
 
 /// Interval between two checks for skipped transactions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between two rounds, and so the least time by which the slots trail.
-const ADVANCE_INTERVAL: Duration = Duration::from_secs(15);
+/// The least time by which the slots trail. Their next positions are chosen one check after a round, when heartbeats have
+/// taken the origins past the new successors.
+const MIN_AGE: Duration = Duration::from_secs(12);
 /// How long a standby that lags or is down holds the slots back. They retain WAL on the publisher meanwhile.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -45,7 +47,6 @@ const WAL: &str = "SELECT pg_current_wal_insert_lsn()::text AS written, least(pg
 
 /// The subscriptions' positions at one moment.
 struct Candidate {
-    of: Attachment,
     at: Instant,
     /// By slot.
     origins: HashMap<String, Lsn>,
@@ -56,25 +57,35 @@ struct Candidate {
 #[derive(Default)]
 pub(super) struct Trail {
     last_check: Option<Instant>,
-    last_round: Option<Instant>,
+    of: Option<Attachment>,
     candidate: Option<Candidate>,
     /// When each slot was last advanced, and to which position.
     advanced: HashMap<String, (Instant, Lsn)>,
+    successors: HashMap<String, Successor>,
 }
 
 impl Trail {
     pub async fn advance(&mut self, state_dir: &Path, operation: &str, record: &Attachment) -> Result<()> {
         let (request, node) = (&record.request, required(&record.request.node, "node")?);
+        // Positions from before a failover mean nothing now.
+        if self.of.as_ref() != Some(record) {
+            *self = Trail { of: Some(record.clone()), ..Trail::default() };
+        }
+        if pause_window::is_active(node) {
+            // The fence would have to terminate their sessions.
+            self.drop_successors();
+        }
         if self.last_check.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) || pause_window::is_active(node) {
             return Ok(());
         }
-        self.last_check = Some(Instant::now());
+        // A failed check stays due, so that the task keeps failing and the status shows it.
         skips::check(state_dir, operation, node).await?;
-        if self.last_round.is_some_and(|at| at.elapsed() < ADVANCE_INTERVAL) || pause_window::is_active(node)
+        self.last_check = Some(Instant::now());
+        if self.candidate.as_ref().is_some_and(|it| it.at.elapsed() < MIN_AGE)
+            || pause_window::is_active(node)
         {
             return Ok(());
         }
-        self.last_round = Some(Instant::now());
         let (session, context) = (lease_any(node).await?, || "could not read the replication origins");
         let rows = session.fetch(ORIGINS, &[&request.subscription]).await.with_context(context)?;
         let origins = rows.iter().map(|row| Ok((row.get(0), sql::lsn(row, "lsn")?)));
@@ -82,18 +93,17 @@ impl Trail {
         let wal = session.fetch_one(WAL, &[]).await.with_context(context)?;
         session.release();
         let received = sql::lsn(&wal, "received")?;
-        // Positions from before a failover or a switchover mean nothing now.
-        self.candidate.take_if(|earlier| earlier.of != *record || origins.is_empty());
-        let safe = self
-            .candidate
-            .take_if(|earlier| earlier.written <= received || earlier.at.elapsed() > STANDBY_TIMEOUT);
-        let written = sql::lsn(&wal, "written")?;
-        self.candidate.get_or_insert_with(|| Candidate {
-            of: record.clone(),
-            at: Instant::now(),
-            origins,
-            written,
-        });
+        // The same after a switchover.
+        if origins.is_empty() {
+            self.candidate = None;
+            self.drop_successors();
+        }
+        let is_safe = |it: &mut Candidate| it.written <= received || it.at.elapsed() > STANDBY_TIMEOUT;
+        let Some(safe) = self.candidate.take_if(is_safe) else {
+            let written = sql::lsn(&wal, "written")?;
+            self.candidate.get_or_insert_with(|| Candidate { at: Instant::now(), origins, written });
+            return Ok(());
+        };
         let mut outcome = Ok(());
         let mut slots =
             Vec::from_iter(request.slots.iter().map(|slot| (self.advanced.get(&slot.slot).copied(), slot)));
@@ -101,14 +111,42 @@ impl Trail {
         for (rank, (last, slot)) in
             slots.into_iter().enumerate().take_while(|_| !pause_window::is_active(node))
         {
-            if let Some(origin) = safe.as_ref().and_then(|safe| safe.origins.get(&slot.slot))
-                && (rank < SLOTS_PER_ROUND
-                    || last.is_none_or(|(_, lsn)| origin.0.abs_diff(lsn.0) >= MIN_ADVANCE_BYTES))
-            {
-                self.advanced.insert(slot.slot.clone(), (Instant::now(), *origin));
-                outcome = outcome.and(Publisher::of(request, slot)?.advance_trailing(*origin).await);
+            let Some(&origin) = safe.origins.get(&slot.slot) else { continue };
+            let is_busy = last.is_some_and(|(_, lsn)| origin.0.abs_diff(lsn.0) >= MIN_ADVANCE_BYTES);
+            if rank < SLOTS_PER_ROUND || is_busy || last.is_none() {
+                self.advanced.insert(slot.slot.clone(), (Instant::now(), origin));
+                outcome = outcome.and(self.move_slot(request, slot, origin, is_busy).await);
             }
         }
+        self.last_check = Some(Instant::now());
         outcome
+    }
+
+    pub fn drop_successors(&mut self) {
+        self.successors.clear();
+    }
+
+    /// Moves a trailing slot, at most to a `safe` position.
+    async fn move_slot(
+        &mut self,
+        request: &Subscribe,
+        slot: &DatabaseSlot,
+        safe: Lsn,
+        is_busy: bool,
+    ) -> Result<()> {
+        if self.successors.get(&slot.slot).is_some_and(|next| next.confirmed > safe) {
+            return Ok(());
+        }
+        if let Some(next) = self.successors.remove(&slot.slot) {
+            // A check must not find the slot missing.
+            let _held = fence::hold_skip_check(required(&request.node, "node")?).await;
+            next.replace().await?;
+        } else {
+            Publisher::of(request, slot)?.advance_trailing(safe).await?;
+        }
+        if is_busy && let Some(next) = Successor::create(request, slot).await? {
+            self.successors.insert(slot.slot.clone(), next);
+        }
+        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Reads a primary's own WAL with `pg_waldump`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use pgleap_postgres::Server;
 use pgleap_postgres::sql::{self, Session};
@@ -15,6 +16,14 @@ pub(super) async fn flush(session: &Session) -> Result<Lsn> {
     session.batch_execute(write).await.with_context(|| "could not flush the WAL")?;
     let end = session.query_one("SELECT pg_current_wal_flush_lsn()::text AS lsn", &[]).await;
     sql::lsn(&end.with_context(|| "could not read the WAL position")?, "lsn")
+}
+
+/// Whether the server has removed the WAL after this position.
+pub(super) async fn is_removed(session: &Session, lsn: Lsn) -> Result<bool> {
+    let sql =
+        "SELECT FROM pg_ls_waldir() WHERE right(name, 16) = right(pg_walfile_name($1::text::pg_lsn), 16)";
+    let files = session.execute(sql, &[&Lsn(lsn.0 + 1).to_string()]).await;
+    Ok(files.with_context(|| "could not list the WAL files")? == 0)
 }
 
 pub(super) struct Wal<'a> {
@@ -35,7 +44,8 @@ impl Wal<'_> {
 
     /// The commits of replicated transactions.
     pub async fn commits(&self, range: Range<Lsn>, mut each: impl FnMut(Commit)) -> Result<()> {
-        let program = self.program(range)?.arg("--rmgr=Transaction");
+        // It prints nothing while it reads a large transaction.
+        let program = self.program(range)?.arg("--rmgr=Transaction").within(Duration::MAX);
         program.each_line(|line| Record(line).commit().into_iter().for_each(&mut each)).await
     }
 

@@ -23,6 +23,12 @@ const SERVER: &str = "SELECT pg_is_in_recovery() AS standby, \
     current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free, \
     greatest(pg_size_bytes(current_setting('max_wal_size')), pg_size_bytes('1 GB')) AS max_trail";
 
+/// The temporary copy that is to replace the trailing slot of a slot. [`slots::drop`] drops a slot of this name before the
+/// trailing slot. So it retains no WAL of its own, and cannot bring a dropped trailing slot back.
+pub(crate) fn successor_name(slot: &str) -> String {
+    format!("{}_p0", SlotName::Trailing(slot))
+}
+
 /// Drops the trailing slots that are of no use, and copies the slots that are being read and have none.
 pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<()> {
     let load = || records::load::<GuardedSlots>(state_dir, operation, name);
@@ -84,7 +90,11 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             }
         }
         if let Some(trailing) = find(&own.name) {
-            let is_near = |main: &Slot| main.confirmed.0.saturating_sub(trailing.confirmed.0) <= max_trail;
+            // It is not advanced during a long transaction, but then retains no more WAL than the slot itself.
+            let is_near = |main: &Slot| {
+                main.confirmed.since(trailing.confirmed).min(main.restart.since(trailing.restart))
+                    <= max_trail
+            };
             let is_useful = !trailing.is_lost() && main.is_some_and(is_near);
             // The slot is also missing for a moment while the subscriber rewinds it.
             if !is_useful && !is_being_rewound(&session, own).await? {
@@ -92,6 +102,8 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
             }
         } else if main
             .is_some_and(|main| main.slowest(&all).active_pid.is_some() && main.confirmed.is_valid())
+            // It is missing for a moment while it is replaced.
+            && find(&successor_name(original)).is_none()
         {
             missing.push((own, original));
         }
