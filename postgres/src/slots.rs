@@ -18,6 +18,9 @@ use super::sql::{self, Session};
 /// How long a slot may stay in use after its walsender was terminated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The application name of the WAL senders that read a subscriber's idle slots.
+pub const READER: &str = "pgleap_local_writes";
+
 /// One row of `pg_replication_slots`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {

@@ -24,6 +24,21 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The kind, two positions and a time.
 const DATA_HEADER_BYTES: usize = 25;
 const COPY_BOTH_RESPONSE: u8 = b'W';
+/// Enough for the fixed fields of a pgoutput message and a name.
+const HEAD_BYTES: usize = 256;
+
+/// What a logical WAL sender sends.
+pub enum Event<'a> {
+    /// The start of a message of the output plugin.
+    Data(&'a [u8]),
+    /// Its progress.
+    Keepalive {
+        /// Every commit up to here has been sent.
+        position: Lsn,
+        /// It waits for a [report](Wire::report).
+        wants_reply: bool,
+    },
+}
 
 /// One connection.
 pub struct Wire {
@@ -78,6 +93,46 @@ impl Wire {
                 Some(_) => {}
             }
         }
+    }
+
+    /// Waits until `START_REPLICATION` has acquired its slot.
+    pub async fn until_streaming(&mut self) -> Result<()> {
+        while self.received.first() != Some(&COPY_BOTH_RESPONSE) {
+            self.next_or_read().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for data. Unlike [`Wire::receive`], this omits no message, however long it is. Safe to cancel.
+    pub async fn events(&mut self, mut each: impl FnMut(Event<'_>) -> io::Result<()>) -> io::Result<()> {
+        self.read().await?;
+        let mut rest = &self.received[..];
+        while let Some(next @ [tag, a, b, c, d, ..]) = rest.get(self.skip..) {
+            let length = 1 + u32::from_be_bytes([*a, *b, *c, *d]) as usize;
+            let needed = if *tag == b'd' { length.min(HEAD_BYTES) } else { length };
+            let Some(body) = next.get(5..needed) else { break };
+            match (tag, body) {
+                (b'd', [b'w', ..]) => each(Event::Data(body.get(DATA_HEADER_BYTES..).unwrap_or_default()))?,
+                (b'd', [b'k', fields @ .., reply]) => {
+                    let position = Lsn({ fields }.try_get_u64()?);
+                    each(Event::Keepalive { position, wants_reply: *reply != 0 })?;
+                }
+                // Also notices and changed parameters.
+                (&COPY_BOTH_RESPONSE | b'N' | b'S', _) => {}
+                _ => {
+                    return Err(match Message::parse(&mut next.into())? {
+                        Some(Message::ErrorResponse(body)) => io::Error::other(field(&body, b'M')),
+                        _ => io::ErrorKind::UnexpectedEof.into(),
+                    });
+                }
+            }
+            rest = next;
+            self.skip = length;
+        }
+        let skipped = self.skip.min(rest.len());
+        self.skip -= skipped;
+        self.received.advance(self.received.len() - rest.len() + skipped);
+        Ok(())
     }
 
     /// The next bytes of `COPY TO STDOUT`, which need not end with a row. `None`: all commands have succeeded.
@@ -142,13 +197,44 @@ impl Wire {
 
     /// Advances the slot.
     pub async fn confirm(&mut self, lsn: Lsn) -> io::Result<()> {
-        let (mut status, mut message) = (vec![b'r'], BytesMut::new());
-        // Written, flushed, applied, the time, and whether a reply is wanted.
-        [lsn.0, lsn.0, lsn.0, 0].into_iter().for_each(|field| status.put_u64(field));
-        status.put_u8(0);
-        frontend::CopyData::new(Bytes::from(status))?.write(&mut message);
+        let mut message = BytesMut::new();
+        status([lsn; 3], false, &mut message)?;
         self.socket.write_all(&message).await
     }
+
+    /// Reports what was received, for which a shutdown waits, and perhaps advances the slot. The connection is left
+    /// without a flush position, so that `synchronous_standby_names = '*'` does not choose it (syncrep.c).
+    pub async fn report(
+        &mut self,
+        received: Lsn,
+        confirmed: Option<Lsn>,
+        wants_reply: bool,
+    ) -> io::Result<()> {
+        let mut messages = BytesMut::new();
+        if let Some(lsn) = confirmed {
+            status([lsn; 3], false, &mut messages)?;
+        }
+        status([received, Lsn::INVALID, Lsn::INVALID], wants_reply, &mut messages)?;
+        self.socket.write_all(&messages).await
+    }
+
+    /// Announces the end of the connection, if that is possible without waiting.
+    pub fn terminate(&self) {
+        let mut message = BytesMut::new();
+        frontend::terminate(&mut message);
+        let _ = self.socket.try_write(&message);
+    }
+}
+
+/// The positions are those written, flushed and applied.
+fn status(positions: [Lsn; 3], wants_reply: bool, messages: &mut BytesMut) -> io::Result<()> {
+    let mut status = vec![b'r'];
+    positions.into_iter().for_each(|lsn| status.put_u64(lsn.0));
+    // The time.
+    status.put_u64(0);
+    status.put_u8(wants_reply.into());
+    frontend::CopyData::new(Bytes::from(status))?.write(messages);
+    Ok(())
 }
 
 fn field(error: &ErrorResponseBody, kind: u8) -> String {

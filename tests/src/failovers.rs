@@ -20,6 +20,15 @@ impl Server {
         eventually(&format!("a row on {} from {sql}", self.name), TIMEOUT, || self.value(database, sql)).await
     }
 
+    /// Drops the idle slot of a database, which the agent may be reading.
+    pub async fn drop_idle_slot(&self, database: &str) -> Result<()> {
+        let sql = "SELECT 1 FROM pg_replication_slots WHERE CASE \
+            WHEN database IS DISTINCT FROM current_database() OR temporary OR slot_name !~ '^pgleap.*[0-9]$' THEN false \
+            WHEN active THEN pg_terminate_backend(active_pid) IS NULL \
+            ELSE pg_drop_replication_slot(slot_name)::text = '' END";
+        self.until(database, sql).await.map(drop)
+    }
+
     /// Inserts a row that no ledger knows, and returns a query for it.
     pub async fn insert_mark(&self, database: &str) -> Result<String> {
         let id = self
@@ -45,7 +54,8 @@ impl Server {
     pub async fn until_confirmed(&self) -> Result<()> {
         let lsn = self.until("postgres", "SELECT pg_current_wal_lsn()").await?;
         let sql = format!(
-            "SELECT 1 FROM pg_replication_slots WHERE slot_name ~ '^pgleap.*\\d$' HAVING min(confirmed_flush_lsn) >= '{lsn}'"
+            "SELECT 1 FROM pg_replication_slots WHERE slot_name ~ '^pgleap.*\\d$' AND NOT temporary \
+             HAVING min(confirmed_flush_lsn) >= '{lsn}'"
         );
         self.until("postgres", &sql).await.map(drop)
     }

@@ -270,7 +270,8 @@ impl Scenario {
             to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale'), ', ' ORDER BY datname) FROM pg_database d";
         let (old, new) = (primary.value("postgres", sql).await?, leader.value("postgres", sql).await?);
         ensure!(old == new && old.is_some(), "databases were {old:?}, became {new:?}");
-        let sql = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+        let sql = "SELECT count(*) FROM pg_stat_replication \
+            WHERE state = 'streaming' AND application_name <> 'pgleap_local_writes'";
         let streaming = leader.value("postgres", sql).await?.unwrap_or_default();
         ensure!(streaming == (self.fleet.new.len() - 1).to_string(), "{streaming} replicas stream");
         for database in &self.databases {

@@ -15,7 +15,8 @@ const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscri
     ('max_logical_replication_workers', subscriptions + 1 + $1::int), \
     ('max_worker_processes', subscriptions + 2 + $1), \
     ('max_replication_slots', (SELECT count(*) + 3 FROM pg_replication_slots)), \
-    ('max_wal_senders', (SELECT count(*) + 3 FROM pg_stat_replication) + subscriptions * $1), \
+    ('max_wal_senders', (SELECT count(*) + 3 FROM pg_stat_replication \
+      WHERE application_name <> 'pgleap_local_writes') + subscriptions * $1), \
     (CASE WHEN current_setting('server_version_num')::int < 180000 THEN 'max_replication_slots' \
       ELSE 'max_active_replication_origins' END, (SELECT count(*) + 3 FROM pg_replication_origin))) AS v(name, needed) \
     WHERE current_setting(name)::int < needed ORDER BY needed DESC LIMIT 1";

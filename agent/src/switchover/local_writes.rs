@@ -1,6 +1,6 @@
 //! Finds local writes on the subscriber: rows that were written there, but not by replication. A session that
 //! made itself read-write may have written them, or something inside the server. The publisher does not have
-//! these rows. The subscriber's own slots contain them, and nothing reads these slots. The changes that pgleap applies
+//! these rows. The subscriber's own slots contain them. The changes that pgleap applies
 //! have its replication origins. So do the manual repairs of the runbook, with the origin `repair`. Local writes have
 //! none, or that of another tool.
 //!
@@ -17,7 +17,7 @@ use pgleap_proto::traffic::{SideDatabase, StrayRows};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::sessions::{Database, Sessions, make_durable};
-use super::slots;
+use super::{slot_reader, slots};
 use crate::replication::view::View;
 
 /// Where the operator reads what to do with such rows.
@@ -26,15 +26,24 @@ pub(super) const RUNBOOK_SECTION: &str = "docs/runbook.md, Local writes on the s
 /// The most tables to name in each database.
 const MAX_TABLES: i64 = 20;
 
+/// The replication origins of other tools.
+macro_rules! other_origins {
+    () => {
+        "pg_replication_origin WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription \
+           WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))"
+    };
+}
+pub(super) use other_origins;
+
 /// The query `found` with these kinds of pgoutput messages (version 1) from slot `$1` up to `$2`, and the query `applied`
 /// with the transactions that pgleap has applied. Origin (79) follows their Begin, and has the name after a position.
 macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
             "WITH others AS @materialized() (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name \
-               FROM pg_replication_origin \
-               WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription \
-                 WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))), \
+               FROM ",
+            $crate::switchover::local_writes::other_origins!(),
+            "), \
              found AS @materialized() (SELECT xid, get_byte(data, 0) AS kind, CASE get_byte(data, 0) \
                WHEN 79 THEN substring(data FROM 10) END AS origin, ",
             $columns,
@@ -127,6 +136,7 @@ pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Res
     // Either cluster's database may have been renamed.
     let database =
         Database { facts: facts.clone(), session: sql::connect(view.node(), &slot.database).await? };
+    slot_reader::release(view, &database).await?;
     count(view, &database, slot.confirmed, make_durable(&database.session, "position").await?).await
 }
 
@@ -142,6 +152,7 @@ pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
 /// Fails if there are local writes: advancing the slots would skip them.
 pub(super) async fn refuse(view: &View, sessions: &Sessions, upto: Lsn) -> Result<()> {
     let in_database = async |database| {
+        slot_reader::release(view, database).await?;
         let found = count(view, database, Lsn::INVALID, upto).await?;
         if found.is_empty() || slots::skip_delivered(view, database).await?.is_none() {
             return Ok(found);

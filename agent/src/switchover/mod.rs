@@ -13,6 +13,7 @@
 //! | `after_failover.rs` | what is left of Abort and Follow when a failover is adopted |
 //! | `blockers.rs`, `leadership.rs` | replies to coordinators and to agents of other hosts |
 //! | `slots.rs`, `local_writes.rs` | between switchovers: advance idle slots, unless the subscriber has local writes |
+//! | `slot_reader.rs`, `screen.rs` | the same on a busy subscriber, with one pass over its WAL |
 //! | `only_copies.rs` | lists what only the subscriber has |
 //! | `reconcile/` | copies rows that were inserted on the subscriber to the publisher |
 //! | `own_subscriptions.rs`, `workers.rs` | stop and start a cluster's subscriptions; terminate their workers |
@@ -49,8 +50,10 @@ mod reconcile;
 mod refresh_sequences;
 mod reverse_replication;
 mod running_transactions;
+mod screen;
 mod sequences;
 mod sessions;
+mod slot_reader;
 mod slots;
 mod standbys;
 mod tables;
@@ -79,6 +82,8 @@ pub(crate) use lockout_record::forget;
 pub use memory::Memory;
 pub use only_copies::only_copies;
 pub(crate) use reconcile::read as offered_rows;
+pub(crate) use slot_reader::end_readers;
+pub(crate) use slots::advance_in_background;
 pub use slots::{Idle, advance_idle};
 
 use crate::replication::view::View;

@@ -411,7 +411,6 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
     target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;
-    running_transactions::note_before(target.view.node(), target.sessions.any()?).await?;
     let home = target.sessions.any()?;
     if Mode::of(home, &tag).await? == Mode::Table {
         let rows = legacy::AlterSystem::prepare(home, target.view.node(), &tag, target.view.row()).await?;
@@ -425,6 +424,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         let primary = call.primary(&target.view, &target.sessions, &target.options);
         notes.extend(handover::prepare_target(&primary, &target.link, handover).await?);
     }
+    Box::pin(slots::catch_up(&target.view, &target.sessions, &held)).await?;
     slots::advance(&target.view, &target.sessions, &held).await?;
     let reply = ArmTargetReply {
         timeline: place.timeline,
@@ -441,9 +441,15 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
 async fn check_for_skips(call: &Call, view: &View) -> Result<Vec<Option<i32>>> {
     /// Above the default `wal_retrieve_retry_interval`.
     const WORKER_START_TIMEOUT: Duration = Duration::from_secs(6);
+    /// The background task then continues the check.
+    const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
     let wait = Wait::of(WORKER_START_TIMEOUT);
     loop {
-        let workers = skips::check(&call.config.state_dir, &call.token.operation, view.node()).await?;
+        let check = skips::check(&call.config.state_dir, &call.token.operation, view.node());
+        let workers = timeout(CHECK_TIMEOUT, check).await.map_err(|_| {
+            let message = format!("node {} is still checking for skipped transactions", view.node().name);
+            retriable(StepError::new(Code::TargetLagging, message))
+        })??;
         if workers.iter().all(Option::is_some) || !wait.again().await {
             return Ok(workers);
         }

@@ -31,7 +31,7 @@ impl Database {
         Ok(Database { facts: facts.clone(), session })
     }
 
-    async fn limit(&self, timeout: Duration) -> Result<()> {
+    pub async fn limit(&self, timeout: Duration) -> Result<()> {
         let set = format!("SET statement_timeout = '{}ms'", timeout.as_millis());
         self.session.batch_execute(&set).await.with_context(|| "could not set statement_timeout")
     }

@@ -9,13 +9,16 @@ use pgleap_host::fence;
 use pgleap_postgres::slots::{self, Slot};
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Side, SlotAt, StrayRows};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout};
 
 use super::sessions::{Database, Sessions, make_durable};
-use super::{local_writes, own_subscriptions, reconcile, standbys};
+use super::slot_reader::{self, ATTEMPT_TIMEOUT, Blocked, Followed, IdleSlot};
+use super::{local_writes, own_subscriptions, reconcile, running_transactions, standbys};
 use crate::replication::view::View;
 
 /// Returns the slot of a database. Fails if the slot is missing, is of the wrong kind, or has lost WAL that
@@ -62,9 +65,10 @@ fn check(view: &View, database: &Database, found: Option<Slot>) -> Result<Slot> 
     Ok(slot)
 }
 
-/// The most WAL to read while the node is locked, since a switchover may wait for the lock. Each step also reads all
-/// WAL since the slot's `restart_lsn`, so small steps could not follow a busy server.
-const MAX_ADVANCE_BYTES: u64 = 64 << 20;
+/// How much new WAL one statement checks, or as much as it has to read again if that is more.
+const STEP_BYTES: u64 = 64 << 20;
+/// In the background, known local writes are counted again after this multiple of the time that the count took.
+const RECOUNT_FACTOR: u32 = 20;
 /// Longest time that a statement may run while the node is locked, including every wait in the server.
 const LOCKED_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -83,7 +87,22 @@ pub struct Idle {
 ///
 /// No slot is advanced unless the node is fenced and replicates in every database. A skipped change could
 /// otherwise be a client's write that the other cluster lacks.
-pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, side: Side) -> Result<Idle> {
+pub async fn advance_idle(cluster: &Cluster, node: &Node, side: Side) -> Result<Idle> {
+    advance_all(cluster, node, side, Count::Now).await
+}
+
+/// As [`advance_idle`], but the number of local writes in a slot that is known to have some may be outdated.
+pub(crate) async fn advance_in_background(cluster: &Cluster, node: &Node, side: Side) -> Result<Idle> {
+    advance_all(cluster, node, side, Count::WhenDue).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Count {
+    Now,
+    WhenDue,
+}
+
+async fn advance_all(cluster: &Cluster, node: &Node, side: Side, count: Count) -> Result<Idle> {
     let view = View::new(cluster.clone(), side.into())?;
     if view.node() != node {
         return Err(StepError::unspecified(format!(
@@ -112,10 +131,9 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
     let mut idle = Idle::default();
     for databases in sessions.0.chunks(concurrency) {
         let reached = loop {
-            let _held = pgleap_host::fence::hold(node).await;
-            check_idle(&view, &sessions).await?;
-            let each = try_join_all(databases.iter().map(|database| advance_step(&view, database, position)))
-                .await?;
+            let locked = databases.iter().zip(lock_idle(&view, &sessions, databases).await?);
+            let steps = locked.map(|(database, slot)| advance_step(&view, database, slot, position, count));
+            let each = try_join_all(steps).await?;
             if each.iter().all(|(at, local_rows)| at.lsn >= position.0 || !local_rows.is_empty()) {
                 break each;
             }
@@ -126,6 +144,26 @@ pub async fn advance_idle(cluster: &Cluster, node: &pgleap_proto::node::Node, si
         }
     }
     Ok(idle)
+}
+
+/// Locks slots while they are idle. No switchover completes until they are unlocked. The node is not locked meanwhile,
+/// because reading a slot has no time limit.
+async fn lock_idle(
+    view: &View,
+    sessions: &Sessions,
+    databases: &[Database],
+) -> Result<Vec<OwnedMutexGuard<IdleSlot>>> {
+    let slots = Vec::from_iter(databases.iter().map(|database| slot_reader::of(view, database)));
+    loop {
+        for slot in &slots {
+            drop(slot.lock().await);
+        }
+        let _held = fence::hold(view.node()).await;
+        check_idle(view, sessions).await?;
+        if let Ok(locked) = slots.iter().map(|slot| slot.clone().try_lock_owned()).collect() {
+            return Ok(locked);
+        }
+    }
 }
 
 /// Checks that this primary is a fenced subscriber, so that only replication can have written to it.
@@ -155,22 +193,63 @@ async fn check_subscribes(view: &View, sessions: &Sessions) -> Result<()> {
     Ok(())
 }
 
-/// Moves one slot by at most [`MAX_ADVANCE_BYTES`] bytes, and only past replicated changes. Returns the other
-/// rows if it finds any.
-async fn advance_step(view: &View, database: &Database, position: Lsn) -> Result<(SlotAt, Vec<StrayRows>)> {
-    let slot = find(view, database).await?;
-    let next = position.min(Lsn(slot.confirmed.0.saturating_add(MAX_ADVANCE_BYTES)));
-    if slot.confirmed < next {
-        let local_rows = local_writes::count(view, database, slot.confirmed, next).await?;
-        if !local_rows.is_empty() {
-            if let Some(at) = skip_delivered(view, database).await? {
-                return Ok((at, Vec::new()));
-            }
-            let (database, lsn) = (database.facts.database.clone(), slot.confirmed.0);
-            return Ok((SlotAt { database, slot: slot.name, lsn }, local_rows));
+/// Moves one slot towards a position, and only past replicated changes. Returns the other rows if it finds any.
+async fn advance_step(
+    view: &View,
+    database: &Database,
+    mut idle: OwnedMutexGuard<IdleSlot>,
+    position: Lsn,
+    count: Count,
+) -> Result<(SlotAt, Vec<StrayRows>)> {
+    let followed = idle.follow(view, database, position).await?;
+    let Slot { name, confirmed, restart, .. } = find(view, database).await?;
+    let mut at = SlotAt { database: database.facts.database.clone(), slot: name, lsn: confirmed.0 };
+    let end = match (&idle.blocked, followed) {
+        _ if confirmed >= position => return Ok((at, Vec::new())),
+        (Some(known), _) if count == Count::WhenDue && Instant::now() < known.next_count => {
+            return Ok((at, known.rows.clone()));
         }
+        (Some(known), _) => known.end,
+        (None, Followed::Suspect(commit)) => Lsn(commit.max(confirmed).0.saturating_add(STEP_BYTES)),
+        (None, _) => Lsn(confirmed.0.saturating_add(STEP_BYTES.max(confirmed.since(restart)))),
+    };
+    let next = position.min(end);
+    let started = Instant::now();
+    database.limit(Duration::ZERO).await?;
+    let mut rows = local_writes::count(view, database, confirmed, next).await?;
+    idle.blocked = None;
+    if rows.is_empty() {
+        at = advance_one(view, database, next).await?;
+    } else if let Some(delivered) = skip_delivered(view, database).await? {
+        at = delivered;
+        rows.clear();
+    } else {
+        let next_count = started + started.elapsed() * RECOUNT_FACTOR;
+        idle.blocked = Some(Blocked { confirmed, end, rows: rows.clone(), next_count });
     }
-    Ok((advance_one(view, database, next).await?, Vec::new()))
+    database.limit(LOCKED_STATEMENT_TIMEOUT).await?;
+    Ok((at, rows))
+}
+
+/// Has the readers bring each slot's `restart_lsn` near the end of the WAL, since every statement of a switchover starts
+/// to read there. It moves to the last list of running transactions before the oldest open one, which takes two lists.
+pub(super) async fn catch_up(view: &View, sessions: &Sessions, _held: &OwnedMutexGuard<()>) -> Result<()> {
+    let rounds = async {
+        let session = sessions.any()?;
+        check_fenced(view, session).await?;
+        for _ in 0..3 {
+            running_transactions::note_before(view.node(), session).await?;
+            let position = make_durable(session, "position").await?;
+            let each = sessions.0.iter().map(|database| async move {
+                slot_reader::of(view, database).lock().await.follow(view, database, position).await
+            });
+            if !try_join_all(each).await?.contains(&Followed::Reached) {
+                break;
+            }
+        }
+        Ok(())
+    };
+    timeout(ATTEMPT_TIMEOUT, rounds).await.map_err(|_| slot_reader::unfinished(view))?
 }
 
 /// Advances the slots past everything that was replicated, in one go. The caller holds the lock, so the node
@@ -267,8 +346,7 @@ pub(super) async fn marker_position(view: &View, database: &Database, row: &str)
     Ok(found.map_or(Lsn::INVALID, |found| Lsn(found.get::<_, i64>(0).cast_unsigned())))
 }
 
-/// Moves one slot to a position. The caller has to hold the lock on the node, since other tasks use its slots
-/// now and then.
+/// Moves one slot to a position. The caller has to [lock or release](slot_reader::of) it first.
 pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn) -> Result<SlotAt> {
     let name = view.own_slot(&database.facts);
     let slot = find(view, database).await?;

@@ -21,6 +21,7 @@ mod gaps;
 mod globals;
 mod handover;
 mod handover_data;
+mod idle_slots;
 mod jobs;
 mod local;
 mod migrations;

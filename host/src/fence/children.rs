@@ -82,6 +82,7 @@ impl Activity {
     pub fn may_stay(&self, kept: &AllowedClients, all: &BTreeMap<i32, Activity>) -> bool {
         match self.kind.as_str() {
             "client backend" => self.is_agent(kept) || self.is_own_patroni(kept) || self.is_rewind(kept),
+            "walsender" if self.is_slot_reader(kept) => true,
             // A physical walsender names no database, and cannot run statements.
             "walsender" => {
                 !self.is_logging_in() && (self.database.is_empty() || kept.logins.contains(&self.user))
@@ -107,6 +108,10 @@ impl Activity {
     fn is_rewind(&self, kept: &AllowedClients) -> bool {
         kept.rewind.exempts(&self.user, &self.database)
             && self.address.parse::<IpAddr>().is_ok_and(|address| kept.rewind.addresses.contains(&address))
+    }
+
+    fn is_slot_reader(&self, kept: &AllowedClients) -> bool {
+        self.local && self.user == kept.superuser && self.application == pgleap_postgres::slots::READER
     }
 
     fn is_agent(&self, kept: &AllowedClients) -> bool {

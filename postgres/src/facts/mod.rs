@@ -133,7 +133,8 @@ SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery(
        coalesce((SELECT received_tli FROM pg_stat_wal_receiver),
                 (SELECT timeline_id FROM pg_control_checkpoint())) AS timeline,
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
-       (SELECT count(*) FROM pg_stat_replication)::int AS senders,
+       (SELECT count(*) FROM pg_stat_replication
+        WHERE application_name IS DISTINCT FROM 'pgleap_local_writes')::int AS senders,
        (SELECT count(*) FROM pg_replication_origin)::int AS origins,
        coalesce((SELECT setting FROM pg_settings WHERE name = 'primary_conninfo'), \
          '') ~ '(^|\\s)dbname\\s*=' AS names_database,

@@ -73,9 +73,7 @@ impl Run {
             }
             Fault::DropIdleSlot => {
                 let slots = "FROM pg_replication_slots WHERE database = current_database() AND slot_name ~ '^pgleap.*[0-9]$'";
-                subscriber
-                    .until(DATABASE, &format!("SELECT pg_drop_replication_slot(slot_name)::text {slots}"))
-                    .await?;
+                subscriber.drop_idle_slot(DATABASE).await?;
                 subscriber.until(DATABASE, &format!("SELECT 1 {slots}")).await.map(drop)
             }
             Fault::FailOver => {

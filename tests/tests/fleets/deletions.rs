@@ -246,9 +246,7 @@ async fn new_cluster_is_kept_while_the_old_one_is_down() -> Result<()> {
     let new = s.leader(Side::New);
     new.execute("shop", "SET transaction_read_only = off; INSERT INTO shop.empty VALUES (7)").await?;
     // A database that cannot be searched hides nothing.
-    let drop =
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = 'postgres'";
-    new.value("postgres", drop).await?.context("no slot")?;
+    new.drop_idle_slot("postgres").await?;
     old.start(&s.fleet.base).await?;
     refused(s, "retry ledger", "1 row of table shop.empty").await?;
     run(s, "retry ledger --accept loss:database:shop").await?;

@@ -14,7 +14,7 @@ use pgleap_system::error::{Code, Result};
 
 use crate::monitor::node::{MonitoredNode, Source};
 use crate::replication::continuity::own_slots;
-use crate::switchover::advance_idle;
+use crate::switchover::{advance_in_background, end_readers};
 
 pub(super) struct Advance {
     monitored: Arc<MonitoredNode>,
@@ -27,11 +27,17 @@ impl Advance {
     }
 }
 
+impl Drop for Advance {
+    fn drop(&mut self) {
+        end_readers(&self.monitored.node);
+    }
+}
+
 #[async_trait]
 impl Task for Advance {
     async fn round(&mut self) -> Result<()> {
         let monitored @ MonitoredNode { node, cluster, .. } = &*self.monitored;
-        let moved = advance_idle(cluster, node, monitored.side.into()).await;
+        let moved = advance_in_background(cluster, node, monitored.side.into()).await;
         let moved = moved.map(|idle| monitored.set_local_writes(idle.local_rows));
         moved.and(wake_launcher(node, monitored.subscription(), &mut self.launcher).await)
     }

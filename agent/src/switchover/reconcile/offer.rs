@@ -21,7 +21,7 @@ use super::changes::Changes;
 use super::{OFFERS, Offer, clear, name_of, open, replicated_back};
 use crate::replication::view::View;
 use crate::switchover::sessions::{Database, Sessions, make_durable};
-use crate::switchover::{local_writes, slots};
+use crate::switchover::{local_writes, slot_reader, slots};
 
 /// The most rows of one database that pgleap copies at once. More rows need a migration of their own.
 const MAX_ROWS: usize = 10_000;
@@ -51,6 +51,7 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
             if rows.tables.is_empty() {
                 // The inserted rows were deleted again, so there is nothing to copy.
                 let _held = pgleap_host::fence::hold(view.node()).await;
+                slot_reader::release(view, database).await?;
                 slots::advance_one(view, database, upto).await?;
                 continue;
             }
@@ -117,6 +118,9 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
         Ok(()) => (session.query_one(&copy, &[]).await.with_context(context)?.get("slot_name"), None),
         Err(_) => (own.to_owned(), Some(pgleap_host::fence::hold(view.node()).await)),
     };
+    if held.is_some() {
+        slot_reader::release(view, database).await?;
+    }
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
     let (position, options) = (upto.to_string(), local_writes::options(view));
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
