@@ -37,6 +37,7 @@ pub(super) use other_origins;
 
 /// The query `found` with these kinds of pgoutput messages (version 1) from slot `$1` up to `$2`, and the query `applied`
 /// with the transactions that pgleap has applied. Origin (79) follows their Begin, and has the name after a position.
+/// Old versions send an empty message for an origin that they cannot find.
 macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
@@ -50,7 +51,7 @@ macro_rules! with_changes {
             " FROM pg_logical_slot_peek_binary_changes($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3::text[] \
                  || CASE WHEN current_setting('server_version_num')::int >= 160000 \
                  AND NOT EXISTS (TABLE others) THEN '{origin, none}'::text[] END) \
-               WITH ORDINALITY AS change(lsn, xid, data, n) WHERE get_byte(data, 0) IN (79, ",
+               WITH ORDINALITY AS change(lsn, xid, data, n) WHERE get_byte(nullif(data, ''), 0) IN (79, ",
             $kinds,
             ")), applied AS (SELECT xid FROM found WHERE kind = 79 AND origin NOT IN (TABLE others)) "
         )
