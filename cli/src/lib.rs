@@ -321,7 +321,7 @@ enum Command {
     Evidence(evidence::Evidence),
     /// Print the report of an operation for a change record
     Report(report::Report),
-    /// Change the rate limit of a logical or side-by-side copy and of resynchronizations
+    /// Change the rate limit of logical and side-by-side copies, resyncs and validations
     Throttle(throttle::Throttle),
     /// Show, retry or resolve DDL that has not run on the subscriber
     #[command(subcommand)]

@@ -1,4 +1,4 @@
-//! `pgleap throttle`: changes the rate limit of copies and of resynchronizations.
+//! `pgleap throttle`: changes the rate limit of copies, resynchronizations and validations.
 
 use clap::Args;
 use pgleap_common::units::{bytes, parse_size};
@@ -32,8 +32,8 @@ impl Throttle {
         let reply = connection.open().await?.throttle(request).await?.into_inner();
         match self.rate {
             _ if out.json => out.value(&reply)?,
-            0 => out.line("the copy has no rate limit")?,
-            rate => out.line(&format!("the copy is limited to {}/s", bytes(rate)))?,
+            0 => out.line("copies and validations have no rate limit")?,
+            rate => out.line(&format!("copies and validations are limited to {}/s", bytes(rate)))?,
         }
         Ok(())
     }

@@ -133,8 +133,12 @@ pub fn apply_rates(rates: &[ApplyRate]) -> Vec<Vec<String>> {
 
 /// The result of a comparison of rows, in one line.
 pub fn validation(output: &ValidatedOutput) -> String {
-    let compared =
-        format!("{} in {}", count(output.rows, "row", "rows"), count(output.tables, "table", "tables"));
+    let scope = if output.scope.is_empty() { String::new() } else { format!(" ({})", output.scope) };
+    let compared = format!(
+        "{} in {}{scope}",
+        count(output.rows, "row", "rows"),
+        count(output.tables, "table", "tables")
+    );
     let names = Vec::from_iter(output.differing.iter().map(|one| format!("{}: {}", one.database, one.table)));
     match names.len() {
         0 => format!("{compared}: no differences"),

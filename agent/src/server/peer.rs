@@ -27,6 +27,7 @@ pub(super) fn agent<T>(request: &Request<T>, action: &str) -> Result<Peer, Statu
 impl PeerMethods for PeerService {
     type RsyncStream = ReplyStream<RsyncFrame>;
     type ManifestStream = ReplyStream<ManifestEntry>;
+    type WrittenRowsStream = ReplyStream<HashRowsReply>;
 
     async fn rsync(
         &self,
@@ -60,6 +61,14 @@ impl PeerMethods for PeerService {
     async fn hash_rows(&self, request: Request<HashRowsRequest>) -> Result<Response<HashRowsReply>, Status> {
         let peer = agent(&request, "hash rows")?;
         rows::hash_rows(&self.host, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn written_rows(
+        &self,
+        request: Request<HashRowsRequest>,
+    ) -> Result<Response<Self::WrittenRowsStream>, Status> {
+        let peer = agent(&request, "hash rows")?;
+        rows::written_rows(&self.host, &peer, request.into_inner()).map(Response::new)
     }
 
     async fn offered_rows(

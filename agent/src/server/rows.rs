@@ -1,6 +1,7 @@
 //! Passes the calls of other agents on to the modules that read PostgreSQL. The calling host may read only
 //! nodes and databases that were offered to it.
 
+use futures::TryStreamExt;
 use pgleap_common::tls::Peer;
 use pgleap_host::state::readers::{self, Offered};
 use pgleap_postgres::lease::lease;
@@ -13,7 +14,7 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Diagnostic, StepError};
 use tonic::Status;
 
-use super::Host;
+use super::{Host, ReplyStream};
 use crate::replication::globals::{publisher, user_mappings};
 
 /// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
@@ -138,6 +139,16 @@ pub(super) async fn hash_rows(
 ) -> Result<HashRowsReply, Status> {
     request.node = offered_database(host, peer, request.node, &request.database)?;
     crate::replication::validate::hash::hash_rows(request).await.map_err(failed)
+}
+
+/// Keys and hashes of the recently written rows of one table.
+pub(super) fn written_rows(
+    host: &Host,
+    peer: &Peer,
+    mut request: HashRowsRequest,
+) -> Result<ReplyStream<HashRowsReply>, Status> {
+    request.node = offered_database(host, peer, request.node, &request.database)?;
+    Ok(Box::pin(crate::replication::validate::located::written_rows(request).map_err(failed)))
 }
 
 /// Whether a node on this host accepts writes.

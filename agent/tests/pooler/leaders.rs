@@ -60,6 +60,7 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl Peer for Leaders {
     type RsyncStream = Answers<RsyncFrame>;
     type ManifestStream = Answers<ManifestEntry>;
+    type WrittenRowsStream = Answers<HashRowsReply>;
 
     async fn rsync(&self, _: Request<Streaming<RsyncFrame>>) -> Result<Response<Self::RsyncStream>, Status> {
         Err(Status::unimplemented(""))
@@ -77,6 +78,13 @@ impl Peer for Leaders {
     }
 
     async fn tables(&self, _: Request<TablesRequest>) -> Result<Response<TablesReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn written_rows(
+        &self,
+        _: Request<HashRowsRequest>,
+    ) -> Result<Response<Self::WrittenRowsStream>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -56,6 +56,7 @@ struct Scripted(Arc<Mutex<LeadershipReply>>);
 impl Peer for Scripted {
     type RsyncStream = Empty<Result<RsyncFrame, Status>>;
     type ManifestStream = Empty<Result<ManifestEntry, Status>>;
+    type WrittenRowsStream = Empty<Result<HashRowsReply, Status>>;
 
     async fn rsync(&self, _: Request<Streaming<RsyncFrame>>) -> Result<Response<Self::RsyncStream>, Status> {
         Err(Status::unimplemented("a fake"))
@@ -72,6 +73,13 @@ impl Peer for Scripted {
     async fn tables(&self, _: Request<TablesRequest>) -> Result<Response<TablesReply>, Status> {
         Err(Status::unimplemented("a fake"))
     }
+    async fn written_rows(
+        &self,
+        _: Request<HashRowsRequest>,
+    ) -> Result<Response<Self::WrittenRowsStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn hash_rows(&self, _: Request<HashRowsRequest>) -> Result<Response<HashRowsReply>, Status> {
         Err(Status::unimplemented("a fake"))
     }

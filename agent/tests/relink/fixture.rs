@@ -53,6 +53,7 @@ type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl Peer for Service {
     type RsyncStream = Frames<RsyncFrame>;
     type ManifestStream = Frames<ManifestEntry>;
+    type WrittenRowsStream = Frames<HashRowsReply>;
 
     async fn rsync(
         &self,
@@ -87,6 +88,13 @@ impl Peer for Service {
     }
 
     async fn tables(&self, _: Request<TablesRequest>) -> Result<Response<TablesReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn written_rows(
+        &self,
+        _: Request<HashRowsRequest>,
+    ) -> Result<Response<Self::WrittenRowsStream>, Status> {
         Err(Status::unimplemented(""))
     }
 

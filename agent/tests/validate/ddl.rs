@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use pgleap_agent::replication::validate::applied::Applied;
 use pgleap_agent::replication::validate::run::Comparison;
-use pgleap_agent::replication::validate::side::{Local, Side, Source};
+use pgleap_agent::replication::validate::side::{Local, Replies, Side, Source};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{
     HashRowsReply, HashRowsRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
@@ -37,6 +37,9 @@ impl Source for Deployment {
     }
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         Local.hash_rows(request).await
+    }
+    async fn written_rows(&self, request: HashRowsRequest) -> Result<Replies> {
+        Local.written_rows(request).await
     }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         Local.slot_positions(request).await

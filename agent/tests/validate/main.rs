@@ -4,6 +4,7 @@
 mod ddl;
 #[path = "../fake/mod.rs"]
 mod fake;
+mod pages;
 #[path = "../postgres/mod.rs"]
 mod postgres;
 mod privileges;
@@ -13,14 +14,15 @@ mod support;
 use std::collections::BTreeMap;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_agent::replication::validate::applied::{Applied, NoWait, SlotWait};
 use pgleap_agent::replication::validate::indexes;
-use pgleap_agent::replication::validate::record::Progress;
+use pgleap_agent::replication::validate::record::{self, Progress};
 use pgleap_agent::replication::validate::run::Comparison;
 use pgleap_agent::replication::validate::scope::Scope;
-use pgleap_agent::replication::validate::side::{Local, Side, Source};
+use pgleap_agent::replication::validate::side::{Local, Replies, Side, Source};
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step::replicate::validate::ValidateStep;
 use pgleap_agent::step::{Probe, Step};
@@ -126,6 +128,9 @@ impl Source for Unordered {
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         Local.hash_rows(request).await
     }
+    async fn written_rows(&self, request: HashRowsRequest) -> Result<Replies> {
+        Local.written_rows(request).await
+    }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         Local.slot_positions(request).await
     }
@@ -149,6 +154,7 @@ fn comparison(old: &Cluster, new: &Cluster, source: fn() -> Box<dyn Source>) -> 
         databases: vec![DATABASE.into()],
         parallel: 3,
         chunk_rows: CHUNK_ROWS,
+        max_snapshot: Duration::from_secs(60),
         progress: Arc::default(),
     }
 }
@@ -247,11 +253,11 @@ async fn validation_compares_only_what_was_asked_for() {
     };
     let begin = |tables: &[&str], sample_percent| {
         let tables = tables.iter().map(|&table| table.to_owned()).collect();
-        Progress::begin(directory.path(), "op-1", Scope { tables, sample_percent })
+        Progress::begin(directory.path(), "op-1", Scope { tables, sample_percent, skips_rows: false })
     };
     let part = compare(begin(&["parts", "public.comp*"], 0)).await.unwrap();
     assert_eq!((part.tables, differing(&part).len()), (3, 1), "{part:#?}");
-    begin(&["large"], 0).start().unwrap();
+    begin(&["large"], 0).flush().unwrap();
     let unknown = compare(begin(&["plain", "plane"], 0)).await.unwrap_err();
     assert!(unknown.message.contains("\"plane\""), "{unknown}");
     let interrupted = Progress::resume(directory.path(), "op-1").unwrap().expect("lost by a typing error");
@@ -431,17 +437,16 @@ async fn validate_step_reads_old_leader_through_its_agent() {
         report,
     };
     let node = |cluster: &Cluster, host: &str| Some(Node { host: host.into(), ..cluster.node.clone() });
-    let validate = || {
-        ValidateStep::new(Validate {
-            node: node(&replication.new, "db2"),
-            publisher_node: node(&replication.old, "db1"),
-            publisher_agent: address.clone(),
-            subscription: "fwd".into(),
-            slots: vec![DatabaseSlot { database: "app".into(), slot: "fwd".into(), lsn: 0 }],
-            rows_per_second: 400_000,
-            ..Default::default()
-        })
+    let params = Validate {
+        node: node(&replication.new, "db2"),
+        publisher_node: node(&replication.old, "db1"),
+        publisher_agent: address.clone(),
+        subscription: "fwd".into(),
+        slots: vec![DatabaseSlot { database: "app".into(), slot: "fwd".into(), lsn: 0 }],
+        rows_per_second: 400_000,
+        ..Default::default()
     };
+    let validate = || ValidateStep::new(params.clone());
     let step = validate();
     assert_eq!(step.probe(&context).await.unwrap(), Probe::Ready);
     let offer = |reader: &str, database: &str| {
@@ -470,7 +475,20 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     };
     assert_eq!((found.tables, found.rows), (7, 200_000 + 22 + 20_000 + 3_000));
 
-    replication.new.sql("app", "DELETE FROM quiet WHERE id = 12345; CREATE TABLE more (id int)");
+    replication.new.sql("app", "DELETE FROM quiet WHERE id = 12345");
+    let without_rows = ValidateStep::new(Validate { skips_rows: true, ..params.clone() });
+    without_rows.act(&context).await.unwrap();
+    let Some(Kind::Validated(found)) = without_rows.verify(&context).await.unwrap().kind else {
+        panic!("another output")
+    };
+    let scope = "no rows, only the lists of tables";
+    assert_eq!(
+        pgleap_core::format::validation(&found),
+        format!("0 rows in 0 tables ({scope}): no differences")
+    );
+    assert!(record::latest(directory.path(), &context.operation).iter().any(|result| result.scope == scope));
+
+    replication.new.sql("app", "CREATE TABLE more (id int)");
     replication.old.sql("app", "CREATE TABLE later (id int)");
     let error = validate().act(&context).await.unwrap_err();
     assert!(error.is(Code::RowsDiffer), "{error}");
@@ -495,7 +513,7 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     let publisher = Arc::new(Side::new(replication.old.node.clone(), Box::new(Local), 0));
     let slots = SlotWait::new(publisher, [("app".to_owned(), "fwd".to_owned())]);
     let reached = slots.reached("app", pgleap_proto::Lsn(u64::MAX));
-    let error = tokio::time::timeout(std::time::Duration::from_secs(80), reached).await.unwrap().unwrap_err();
+    let error = tokio::time::timeout(Duration::from_secs(80), reached).await.unwrap().unwrap_err();
     assert!(error.is(Code::ValidationStalled), "{error}");
     served.abort();
 }
@@ -512,7 +530,8 @@ impl Replication {
         old.run("pgbench", &["-i", "-q", "-s", "2", "app"]);
         old.sql(
             "app",
-            "CREATE TABLE quiet (id int PRIMARY KEY, v text); INSERT INTO quiet SELECT n, md5(n::text) FROM generate_series(1, 20000) n; \
+            "CREATE TABLE quiet (id int PRIMARY KEY, v text) WITH (fillfactor = 10); \
+             INSERT INTO quiet SELECT n, md5(n::text) FROM generate_series(1, 20000) n ORDER BY 2; \
              CREATE TABLE noted (v text); INSERT INTO noted SELECT 'seed ' || n FROM generate_series(1, 3000) n; \
              CREATE TABLE churn (id int PRIMARY KEY, v text)",
         );
@@ -573,6 +592,7 @@ impl Replication {
             databases: vec!["app".into()],
             parallel: 2,
             chunk_rows: 10_000,
+            max_snapshot: Duration::from_secs(60),
             progress: Arc::default(),
         };
         comparison.run(Reporter::default()).await.unwrap()

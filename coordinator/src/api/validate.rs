@@ -266,7 +266,7 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
         return Ok(topology);
     }
     Err(error(format!("the new cluster of \"{cluster}\" does not replicate from the old one yet"))
-        .with_detail("Step replicate.validate compares all rows as soon as it does.")
+        .with_detail("Step replicate.validate compares the rows as soon as it does.")
         .with_hint(format!("Run \"pgleap watch {cluster}\" to follow the progress.")))
 }
 
@@ -314,6 +314,8 @@ fn rows(
         tables: request.tables.clone(),
         sample_percent: request.sample_percent,
         resume: request.resume,
+        skips_rows: false,
+        max_snapshot_ms: planned.max_snapshot_ms,
     }
 }
 

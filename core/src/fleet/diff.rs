@@ -113,6 +113,8 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("options.validate.parallel", p.validate.parallel.to_string()),
             ("options.validate.chunk_rows", p.validate.chunk_rows.to_string()),
             ("options.validate.rows_per_second", p.validate.rows_per_second.to_string()),
+            ("options.validate.sample_percent", p.validate.sample_percent.unwrap_or(100).to_string()),
+            ("options.validate.max_snapshot", format!("{} ms", p.validate.max_snapshot_ms.unwrap_or(60_000))),
         ]
         .map(|(key, value)| (key.to_owned(), value))
         .into()

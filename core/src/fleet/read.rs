@@ -304,6 +304,11 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
         rows_per_second: validate
             .optional_number("rows_per_second", 1, u64::MAX)
             .unwrap_or(defaults.validate.rows_per_second),
+        sample_percent: validate
+            .optional_number("sample_percent", 0, 100)
+            .filter(|share| *share < 100)
+            .map(small),
+        max_snapshot_ms: validate.optional_duration_ms("max_snapshot", "1m"),
     };
     validate.finish();
     section.finish();

@@ -318,6 +318,12 @@ pub struct ValidateSpec {
     pub chunk_rows: u32,
     /// The maximum number of rows read per second on each cluster. 0: no limit.
     pub rows_per_second: u64,
+    /// The share of the rows that the step compares, which may be 0. `None`: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sample_percent: Option<u32>,
+    /// The longest time for which a read holds a snapshot. `None`: one minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_snapshot_ms: Option<u64>,
 }
 
 impl Default for OptionsSpec {
@@ -337,7 +343,13 @@ impl Default for OptionsSpec {
 
 impl Default for ValidateSpec {
     fn default() -> Self {
-        ValidateSpec { parallel: 2, chunk_rows: 100_000, rows_per_second: 0 }
+        ValidateSpec {
+            parallel: 2,
+            chunk_rows: 100_000,
+            rows_per_second: 0,
+            sample_percent: None,
+            max_snapshot_ms: None,
+        }
     }
 }
 

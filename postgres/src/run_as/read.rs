@@ -5,7 +5,7 @@
 //! rolled back.
 
 use tokio_postgres::types::Type;
-use tokio_postgres::{Error, Row};
+use tokio_postgres::{Error, Row, RowStream};
 
 use super::definer::{self, REVOKE_GRANTS};
 use crate::catalog_writes::GIVE_FUNCTION;
@@ -107,6 +107,12 @@ impl<'a> Reader<'a> {
     pub async fn query(&self, query: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>, Error> {
         let call = format!("SELECT * FROM pg_temp.pgleap_read($1, $2) AS r({columns})");
         self.session.query_typed(&call, &[(&query, Type::TEXT), (&values, Type::TEXT_ARRAY)]).await
+    }
+
+    /// As [`Reader::query`], for a result of any size.
+    pub async fn stream(&self, query: &str, columns: &str) -> Result<RowStream, Error> {
+        let call = format!("SELECT * FROM pg_temp.pgleap_read($1, NULL) AS r({columns})");
+        self.session.query_typed_raw(&call, [(query.to_owned(), Type::TEXT)]).await
     }
 
     /// Rolls back, which discards the settings and cursors that the owner's code may have left.

@@ -7,26 +7,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pgleap_common::units::{bytes, count};
-use pgleap_host::state::records::{self, Record};
+use pgleap_host::state::records;
 use pgleap_proto::agent::Progress;
 use pgleap_system::error::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::replication::validate::limit::RateLimit;
+pub use crate::replication::validate::side::MaxRate;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The rate is the average over this many reports.
 const RATE_SAMPLES: usize = 20;
 /// Timers are too coarse to wait after every batch.
 const MIN_DELAY: Duration = Duration::from_millis(10);
-
-/// The limit of `pgleap throttle`, in bytes a second. It overrides the plan's.
-#[derive(Serialize, Deserialize)]
-pub struct MaxRate(pub u64);
-
-impl Record for MaxRate {
-    const DIRECTORY: &'static str = "copy-rates";
-}
 
 /// Tables, and their size on the old cluster.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

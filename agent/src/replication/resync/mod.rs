@@ -241,7 +241,7 @@ impl Resync<'_> {
         }
         let mut params = self.params.clone();
         params.slots.retain(|slot| due.iter().any(|task| task.database == slot.database));
-        let scope = Scope { tables: due.iter().map(|task| task.table.clone()).collect(), sample_percent: 0 };
+        let scope = Scope { tables: due.iter().map(|task| task.table.clone()).collect(), ..Scope::default() };
         let mut progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
         progress.with_gap = gap::with_gap(databases).await?;
         let output =

@@ -51,7 +51,7 @@ impl Resync<'_> {
             let mut params = self.params.clone();
             params.slots.retain(|slot| again.iter().any(|(database, _)| *database == slot.database));
             let scope =
-                Scope { tables: again.iter().map(|(_, table)| table.clone()).collect(), sample_percent: 0 };
+                Scope { tables: again.iter().map(|(_, table)| table.clone()).collect(), ..Scope::default() };
             let progress = Progress::begin(&self.compare.config.state_dir, self.compare.operation, scope);
             let repeated = self.compare.rows(&params, progress.in_background()).await?;
             output.differing.retain(|one| !again.contains(&name(one)));

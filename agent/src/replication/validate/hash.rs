@@ -1,11 +1,7 @@
 //! Returns row hashes of a part of one table, for a node of this host. It only reads, in one short snapshot.
 
-use std::future::Future;
-
 use pgleap_postgres::lease;
 use pgleap_postgres::run_as::read::Reader;
-use pgleap_postgres::sql;
-use pgleap_proto::Lsn;
 use pgleap_proto::agent::{BucketHash, HashRowsReply, HashRowsRequest, RowHash};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
@@ -13,6 +9,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
+use super::located::{BY_LOCATION, by_location};
+use super::snapshot::{self, Snapshot};
 use super::statement::{AS_UTF8, BINARY_FLOATS, Column, FLOATS, Range, Table};
 
 /// Maximum number of rows in one reply that lists rows. The caller continues after the last one.
@@ -25,67 +23,40 @@ const PAGE_HASHES: usize = 400_000;
 /// Settings of one request. Reads by key must follow the key's index, whatever the statistics say. If each
 /// chunk sorted the rest of a large table, the comparison would never end.
 const BY_KEY: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; \
-    SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off; SET LOCAL statement_timeout = '15min'";
-/// Settings for scanning a whole table, which may take any time.
-const BY_SCAN: &str = "SET LOCAL enable_indexscan = off; SET LOCAL enable_indexonlyscan = off; \
-    SET LOCAL enable_bitmapscan = off; SET LOCAL work_mem = '64MB'; SET LOCAL statement_timeout = 0";
+    SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off";
+/// Settings for scanning a whole table.
+pub(super) const BY_SCAN: &str = "SET LOCAL enable_indexscan = off; SET LOCAL enable_indexonlyscan = off; \
+    SET LOCAL enable_bitmapscan = off; SET LOCAL work_mem = '64MB'";
 
 /// Handles one request.
 pub async fn hash_rows(request: HashRowsRequest) -> Result<HashRowsReply> {
-    let node = request
-        .node
-        .clone()
-        .ok_or_else(|| StepError::unspecified("the request for row hashes has no node"))?;
-    let lease = lease::lease(&node, &request.database).await?;
-    let context = || {
-        format!(
-            "could not read row hashes of table {}.{} in database \"{}\" on node {}",
-            request.schema, request.table, request.database, node.name
-        )
-    };
     let is_whole = request.keys.is_empty() && request.after.is_empty() && request.upto.is_empty();
     let settings = match request.key.is_empty() {
+        _ if is_by_location(&request) => BY_LOCATION,
         true => BY_SCAN,
         // A small table in one piece.
-        false if is_whole && request.limit == 0 && !request.each_row => "SET LOCAL statement_timeout = 0",
+        false if is_whole && request.limit == 0 && !request.each_row => "",
         false => BY_KEY,
     };
-    let settings = format!("SET LOCAL lock_timeout = '30s'; {settings}");
-    let reader = Reader::begin(&lease, &request.schema, &request.table, &settings).await;
-    let reader = reader.map_err(|error| StepError::from_error(&error).context(context()))?;
-    let mut reply = within(&lease, &reader, &request, context).await?;
-    reader.end().await.with_context(context)?;
-    lease.release();
+    let mut reply = snapshot::read(&request, settings, |snapshot| Box::pin(within(snapshot))).await?;
     reply.rows = reply.rows.max(reply.each.iter().map(|row| row.count).sum());
     Ok(reply)
 }
 
-/// Boxed, because the futures of five kinds of reading in one frame would be large.
-fn within<'a, D: std::fmt::Display>(
-    client: &'a Client,
-    reader: &'a Reader<'a>,
-    request: &'a HashRowsRequest,
-    context: impl Fn() -> D + Copy + Send + Sync + 'a,
-) -> std::pin::Pin<Box<dyn Future<Output = Result<HashRowsReply>> + Send + 'a>> {
-    Box::pin(async move {
-        // The transaction takes its snapshot before it reads the position. So every commit in the snapshot
-        // ends at or before the position. Uses the insert position, because a commit can be visible before
-        // its record is written out.
-        let row = client
-            .query_one("SELECT pg_catalog.pg_current_wal_insert_lsn()::text AS lsn", &[])
-            .await
-            .with_context(context)?;
-        let lsn: Lsn = sql::lsn(&row, "lsn")?;
-        let table = Table { relation: reader.relation.clone(), ..describe(client, request).await? };
-        let mut reply = if request.key.is_empty() {
-            by_scan(reader, request, &table).await
-        } else {
-            by_key(reader, request, &table).await
-        }
-        .map_err(|error| error.context(context()))?;
-        reply.lsn = lsn.0;
-        Ok(reply)
-    })
+fn is_by_location(request: &HashRowsRequest) -> bool {
+    request.pages.is_some() || !request.tids.is_empty()
+}
+
+async fn within(snapshot: &Snapshot<'_>) -> Result<HashRowsReply> {
+    let Snapshot { session, reader, request, .. } = snapshot;
+    let table = Table { relation: reader.relation.clone(), ..describe(session, request).await? };
+    if is_by_location(request) {
+        by_location(snapshot, &table).await
+    } else if request.key.is_empty() {
+        by_scan(reader, request, &table).await
+    } else {
+        by_key(reader, request, &table).await
+    }
 }
 
 async fn by_key(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) -> Result<HashRowsReply> {
@@ -199,7 +170,7 @@ async fn by_scan(reader: &Reader<'_>, request: &HashRowsRequest, table: &Table) 
 }
 
 /// The table's columns, as they are in the catalog now.
-async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
+pub(super) async fn describe(client: &Client, request: &HashRowsRequest) -> Result<Table> {
     let rows = query(
         client,
         "SELECT a.attname::text, a.atttypid, \
@@ -295,11 +266,11 @@ async fn query(client: &Client, sql: &str, parameters: &[(&(dyn ToSql + Sync), T
     client.query_typed(sql, parameters).await.map_err(|error| StepError::from_error(&error))
 }
 
-async fn read(reader: &Reader<'_>, sql: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>> {
+pub(super) async fn read(reader: &Reader<'_>, sql: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>> {
     reader.query(sql, columns, values).await.map_err(|error| StepError::from_error(&error))
 }
 
-fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Result<T> {
+pub(super) fn get<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, at: usize) -> Result<T> {
     row.try_get(at).with_context(|| "could not read a row hash")
 }
 

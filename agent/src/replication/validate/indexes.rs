@@ -46,7 +46,7 @@ struct Index {
 /// Checks the indexes. Damaged ones are part of the output and not an error.
 pub async fn check(params: &CheckIndexes, report: &Reporter) -> Result<CheckedIndexesOutput> {
     let node = required(&params.node, "node")?;
-    let scope = Scope { tables: params.tables.clone(), sample_percent: 0 };
+    let scope = Scope { tables: params.tables.clone(), ..Scope::default() };
     let mut todo = Vec::new();
     for database in &params.databases {
         let session = lease::lease(node, database).await?;

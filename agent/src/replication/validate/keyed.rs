@@ -6,8 +6,8 @@ use pgleap_proto::Lsn;
 use pgleap_proto::agent::HashRowsRequest;
 use serde::{Deserialize, Serialize};
 
-use super::side::Side;
-use super::suspects::{self, Job, Stop};
+use super::job::{Job, Role, Stop};
+use super::suspects;
 
 /// Number of differing ranges to examine together, so that one wait for the lag is enough for all of them.
 const MAX_PENDING_RANGES: usize = 16;
@@ -43,45 +43,64 @@ struct Range {
 
 /// Compares one segment, chunk by chunk, and returns the number of rows that it compared. Both clusters hash a
 /// chunk at the same time, while the publisher looks for the end of the next one in the key's index.
-pub async fn compare(job: &Job, segment: Segment) -> Result<u64, Stop> {
-    let mut after = segment.after;
-    let mut differing = Vec::new();
-    let mut compared = 0;
-    let mut end = end_of_chunk(job, &after, &segment.upto).await?;
+pub(super) async fn compare(job: &Job, segment: Segment) -> Result<u64, Stop> {
+    let mut cursor = Cursor { left: Some(segment), differing: Vec::new(), compared: 0 };
     loop {
-        let upto = end.clone().unwrap_or_else(|| segment.upto.clone());
+        // Other segments may shrink the chunks to one row at the same time.
+        let was_larger = job.chunk.rows() > 1;
+        match advance(job, &mut cursor).await {
+            Err(Stop::TooSlow) if job.chunk.shrink() || was_larger => {}
+            outcome => return outcome.map(|()| cursor.compared),
+        }
+    }
+}
+
+/// Where to continue with smaller chunks.
+struct Cursor {
+    left: Option<Segment>,
+    differing: Vec<Range>,
+    compared: u64,
+}
+
+async fn advance(job: &Job, cursor: &mut Cursor) -> Result<(), Stop> {
+    let mut end = match &cursor.left {
+        Some(left) => end_of_chunk(job, &left.after, &left.upto).await?,
+        None => None,
+    };
+    while let Some(left) = cursor.left.clone().filter(|_| !job.has_reached_limit()) {
+        let upto = end.clone().unwrap_or_else(|| left.upto.clone());
         let next = async {
             match &end {
-                Some(end) => end_of_chunk(job, end, &segment.upto).await.map(Some),
+                Some(end) => end_of_chunk(job, end, &left.upto).await,
                 None => Ok(None),
             }
         };
         // Of a sample, at least the last chunk.
-        let next = if job.scope.takes_chunk() || (end.is_none() && compared == 0) {
-            let chunk = HashRowsRequest { after: after.clone(), upto: upto.clone(), ..job.request() };
-            let hash = async |side: &Side| side.hash_rows(chunk.clone()).await.map_err(Stop::from_read_error);
+        let next = if job.scope.takes_chunk() || (end.is_none() && cursor.compared == 0) {
+            let chunk = HashRowsRequest { after: left.after.clone(), upto: upto.clone(), ..job.request() };
+            let hash = |role| job.read(role, chunk.clone());
             let (publisher, subscriber, next) =
-                tokio::try_join!(hash(&job.publisher), hash(&job.subscriber), next)?;
+                tokio::try_join!(hash(Role::Publisher), hash(Role::Subscriber), next)?;
             if subscriber.disordered {
                 return Err(Stop::Disordered);
             }
-            job.tally.compared(&format!("{}: {}", job.database, job.name()), publisher.rows);
-            compared += publisher.rows;
+            job.compared(publisher.rows);
+            cursor.compared += publisher.rows;
             if (subscriber.rows, &subscriber.sum) != (publisher.rows, &publisher.sum) {
-                differing.push(Range { after, upto: upto.clone(), lsn: Lsn(publisher.lsn) });
+                cursor.differing.push(Range { after: left.after, upto, lsn: Lsn(publisher.lsn) });
             }
             next
         } else {
             next.await?
         };
-        if differing.len() >= MAX_PENDING_RANGES || next.is_none() {
-            compare_rows(job, std::mem::take(&mut differing)).await?;
-        }
-        match next {
-            Some(next) if !job.has_reached_limit() => (end, after) = (next, upto),
-            _ => return Ok(compared),
+        cursor.left = end.map(|after| Segment { after, upto: left.upto });
+        end = next;
+        if cursor.differing.len() >= MAX_PENDING_RANGES {
+            compare_rows(job, &cursor.differing).await?;
+            cursor.differing.clear();
         }
     }
+    compare_rows(job, &cursor.differing).await
 }
 
 /// Key of the last row of the next chunk. `None`: the rest of the segment has fewer rows.
@@ -89,16 +108,16 @@ async fn end_of_chunk(job: &Job, after: &[String], upto: &[String]) -> Result<Op
     let request = HashRowsRequest {
         after: after.to_vec(),
         upto: upto.to_vec(),
-        limit: job.chunk_rows,
+        limit: job.chunk.rows(),
         only_last: true,
         ..job.request()
     };
-    let reply = job.publisher.hash_rows(request).await.map_err(Stop::from_read_error)?;
+    let reply = job.read(Role::Publisher, request).await?;
     Ok(Some(reply.last).filter(|last| !last.is_empty()))
 }
 
 /// Waits for the lag, finds the rows that differ in these ranges, and settles them.
-async fn compare_rows(job: &Job, ranges: Vec<Range>) -> Result<(), Stop> {
+async fn compare_rows(job: &Job, ranges: &[Range]) -> Result<(), Stop> {
     let Some(latest) = ranges.iter().map(|range| range.lsn).max() else { return Ok(()) };
     // Every transaction that was running when the sums were taken is applied now. Transactions from now on
     // cause a few more suspected rows, which costs less than a wait for each range.
@@ -110,7 +129,7 @@ async fn compare_rows(job: &Job, ranges: Vec<Range>) -> Result<(), Stop> {
             return Ok(());
         }
         let (publisher, subscriber) =
-            tokio::try_join!(rows(job, &job.publisher, &range), rows(job, &job.subscriber, &range))?;
+            tokio::try_join!(rows(job, Role::Publisher, range), rows(job, Role::Subscriber, range))?;
         let all: BTreeSet<&Vec<String>> = publisher.keys().chain(subscriber.keys()).collect();
         suspects.extend(all.into_iter().filter(|&key| publisher.get(key) != subscriber.get(key)).cloned());
     }
@@ -122,12 +141,18 @@ async fn compare_rows(job: &Job, ranges: Vec<Range>) -> Result<(), Stop> {
 }
 
 /// Every row of the range: hashes by key.
-async fn rows(job: &Job, side: &Side, range: &Range) -> Result<BTreeMap<Vec<String>, Vec<i64>>, Stop> {
+async fn rows(job: &Job, role: Role, range: &Range) -> Result<BTreeMap<Vec<String>, Vec<i64>>, Stop> {
     let mut rows: BTreeMap<Vec<String>, Vec<i64>> = BTreeMap::new();
     let mut after = range.after.clone();
     loop {
-        let request = HashRowsRequest { after, upto: range.upto.clone(), each_row: true, ..job.request() };
-        let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+        let request = HashRowsRequest {
+            after,
+            upto: range.upto.clone(),
+            each_row: true,
+            limit: job.chunk.rows(),
+            ..job.request()
+        };
+        let reply = job.read(role, request).await?;
         if reply.disordered {
             return Err(Stop::Disordered);
         }

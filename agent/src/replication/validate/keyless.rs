@@ -1,4 +1,4 @@
-//! Compares a table without a usable key: scans the whole table on both clusters, and sums the rows by bucket.
+//! Compares a small table without a usable key: scans the whole table on both clusters, and sums the rows by bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,10 +7,9 @@ use pgleap_proto::Lsn;
 use pgleap_proto::agent::HashRowsRequest;
 use tokio::time::sleep;
 
+use super::job::{Job, Role, Stop};
 use super::settle::{Difference, Round, RowState, Suspect, Verdict};
-use super::side::Side;
 use super::sums::{self, Buckets};
-use super::suspects::{Job, Stop};
 
 /// Number of rows whose hashes are fetched at once.
 const GROUP_ROWS: u64 = 100_000;
@@ -22,17 +21,17 @@ const MAX_ROUNDS: u32 = 60;
 /// Compares the whole table, and returns the number of its rows.
 pub async fn compare(job: &Job) -> Result<u64, Stop> {
     let buckets = sums::bucket_count(job.pair.estimated_rows);
-    let (mut before, mut lsn, rows) = scan(job, &job.publisher, buckets).await?;
-    let (mut subscriber, ..) = scan(job, &job.subscriber, buckets).await?;
-    job.tally.compared(&format!("{}: {}", job.database, job.name()), rows);
+    let (mut before, mut lsn, rows) = scan(job, Role::Publisher, buckets).await?;
+    let (mut subscriber, ..) = scan(job, Role::Subscriber, buckets).await?;
+    job.compared(rows);
     let mut open = sums::open(&before, &subscriber, &before);
     if open.is_empty() {
         return Ok(rows);
     }
     for scans in 0..MAX_SCANS {
         job.applied(lsn).await?;
-        (subscriber, ..) = scan(job, &job.subscriber, buckets).await?;
-        let (after, after_lsn, _) = scan(job, &job.publisher, buckets).await?;
+        (subscriber, ..) = scan(job, Role::Subscriber, buckets).await?;
+        let (after, after_lsn, _) = scan(job, Role::Publisher, buckets).await?;
         // A bucket that was equal once stays closed: its rows were right at that moment.
         let now = sums::open(&before, &subscriber, &after);
         let was = open.len();
@@ -49,40 +48,43 @@ pub async fn compare(job: &Job) -> Result<u64, Stop> {
         if job.has_reached_limit() {
             break;
         }
-        different += settle(job, buckets, &group).await?;
+        different += settle(job, |role| hashes(job, role, buckets, &group)).await?;
     }
     job.tally.reread(u64::from(different == 0));
     Ok(rows)
 }
 
-async fn scan(job: &Job, side: &Side, buckets: u32) -> Result<(Buckets, Lsn, u64), Stop> {
+async fn scan(job: &Job, role: Role, buckets: u32) -> Result<(Buckets, Lsn, u64), Stop> {
     let request = HashRowsRequest { limit: u64::from(buckets), ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+    let reply = job.read(role, request).await?;
     Ok((sums::buckets(reply.bucket_hashes), Lsn(reply.lsn), reply.rows))
 }
 
 /// The number of rows with each hash, in these buckets.
 async fn hashes(
     job: &Job,
-    side: &Side,
+    role: Role,
     buckets: u32,
     group: &[u32],
 ) -> Result<(BTreeMap<i64, u64>, Lsn), Stop> {
     let request = HashRowsRequest { buckets, bucket_set: group.to_vec(), each_row: true, ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+    let reply = job.read(role, request).await?;
     Ok((reply.each.into_iter().map(|row| (row.hash, row.count)).collect(), Lsn(reply.lsn)))
 }
 
-/// Settles the rows of these buckets as multisets. The row's hash takes the place of a key, and the number of
+/// Settles the rows that `count` finds as multisets. The row's hash takes the place of a key, and the number of
 /// rows that of the content. Returns the number of differing rows.
-async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
-    let (mut before, mut lsn) = hashes(job, &job.publisher, buckets, group).await?;
+pub async fn settle<F>(job: &Job, count: impl Fn(Role) -> F) -> Result<u64, Stop>
+where
+    F: Future<Output = Result<(BTreeMap<i64, u64>, Lsn), Stop>>,
+{
+    let (mut before, mut lsn) = count(Role::Publisher).await?;
     let mut open: Option<BTreeMap<i64, Suspect>> = None;
     let mut different = 0;
     loop {
         job.applied(lsn).await?;
-        let (subscriber, _) = hashes(job, &job.subscriber, buckets, group).await?;
-        let (after, after_lsn) = hashes(job, &job.publisher, buckets, group).await?;
+        let (subscriber, _) = count(Role::Subscriber).await?;
+        let (after, after_lsn) = count(Role::Publisher).await?;
         // The first round determines which rows are suspected.
         let suspects = open.get_or_insert_with(|| {
             let all: BTreeSet<i64> =
@@ -101,6 +103,15 @@ async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
             let round = Round { before: of(&before), subscriber: of(&subscriber), after: of(&after) };
             let difference = match suspect.evaluate(&round) {
                 Verdict::Equal => return false,
+                // Identical rows keep being inserted or deleted, and the subscriber is between the two reads.
+                Verdict::Open
+                    if suspect.follows()
+                        && (round.before.rows < round.subscriber.rows)
+                            == (round.subscriber.rows < round.after.rows) =>
+                {
+                    job.tally.moving(&format!("{}: {}", job.database, job.name()), 1);
+                    return false;
+                }
                 Verdict::Open if suspect.rounds() < MAX_ROUNDS => return true,
                 Verdict::Open => Difference::NotReplicated,
                 Verdict::Different(difference) => difference,
@@ -121,7 +132,7 @@ async fn settle(job: &Job, buckets: u32, group: &[u32]) -> Result<u64, Stop> {
             let rows = count(&after).abs_diff(count(&subscriber)).max(1);
             different += rows;
             let example = format!("row with hash {hash}: {what}");
-            job.tally.differs(&job.database, &job.name(), rows, Some(example));
+            job.differs(&vec![hash.to_string()], rows, example);
             false
         });
         if suspects.is_empty() || job.has_reached_limit() {

@@ -19,6 +19,13 @@ impl RateLimit {
         RateLimit { rows_per_second, paid_at: Duration::ZERO }
     }
 
+    /// Changes the rate. A change cancels the debt.
+    pub fn set(&mut self, rows_per_second: u64) {
+        if rows_per_second != self.rows_per_second {
+            *self = RateLimit::new(rows_per_second);
+        }
+    }
+
     /// How long to wait from `now` (since the start) before the next read.
     pub fn wait(&self, now: Duration) -> Duration {
         self.paid_at.saturating_sub(now)

@@ -6,14 +6,8 @@
 //! *comparing* half ([`run`] and what it uses) queries both clusters and decides. Rows never leave their host; only
 //! keys and hashes do.
 //!
-//! There are two ways to compare a table:
-//! - **By key** ([`keyed`]), if it has a primary key or a unique index over NOT NULL columns whose order is
-//!   the same on both clusters. The comparison takes chunks in key order, with bounds from the publisher, and
-//!   hashes them on both clusters. If these bounds ascend on the subscriber, too, they cut its rows into the same
-//!   number of disjoint ranges, so that no row of either cluster is missed. If they do not, the table is
-//!   compared by buckets.
-//! - **By buckets** ([`keyless`]) otherwise. One scan on each cluster sums the rows by hash modulo the number of
-//!   buckets.
+//! A table is read in ranges of its key ([`keyed`]), in ranges of pages (`paged`), or as a whole (`keyless`).
+//! `docs/design/validation.md` explains when, and what each method guarantees.
 //!
 //! A mismatch proves nothing while writes continue. So the comparison narrows it down to single rows and reads
 //! these again: on the publisher, then on the subscriber as soon as the subscription has applied everything that
@@ -22,20 +16,27 @@
 pub mod applied;
 pub mod hash;
 pub mod indexes;
+mod job;
 pub mod keyed;
-pub mod keyless;
+mod keyless;
 pub mod limit;
+pub mod located;
+mod paged;
 mod pairing;
 pub mod positions;
 pub mod record;
 pub mod request;
 pub mod run;
+mod scan;
 pub mod scope;
 pub mod settle;
 pub mod side;
+mod snapshot;
+mod spool;
 pub mod statement;
 pub mod subscription;
 pub mod sums;
-pub mod suspects;
+mod suspects;
 pub mod tables;
 pub mod tally;
+mod unmatched;

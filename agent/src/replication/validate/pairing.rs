@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_proto::agent::TableFacts;
 
+/// Up to this many pages stay in the cache, however they are read.
+const SMALL_TABLE_PAGES: u64 = 1024;
+
 /// How a table is compared.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Strategy {
@@ -26,6 +29,8 @@ pub struct Pair {
     pub table: String,
     /// How to compare the table.
     pub strategy: Strategy,
+    /// The key that both clusters have, in whatever order. Empty if there is none.
+    pub common_key: Vec<String>,
     /// Planner's estimate on the publisher; at least 0.
     pub estimated_rows: f64,
     /// Values of the first key column that cut a large table.
@@ -34,6 +39,26 @@ pub struct Pair {
     pub generated: Vec<String>,
     /// Extension that the table belongs to; empty if there is none.
     pub extension: String,
+    /// About the larger number of pages. `None` if an agent is too old to read pages.
+    pub pages: Option<u64>,
+    /// Whether reading by key follows the order of the pages on the publisher.
+    pub is_in_key_order: bool,
+}
+
+impl Pair {
+    /// The table as it is read by pages, for which the order of its key does not matter.
+    pub fn for_pages(mut self) -> Pair {
+        if !self.common_key.is_empty() {
+            self.strategy = Strategy::Key(self.common_key.clone());
+        }
+        self
+    }
+
+    /// Whether to read it in the order of its pages. A sample needs ranges of the key.
+    pub fn suits_pages(&self, is_sample: bool) -> bool {
+        let suits_key = matches!(self.strategy, Strategy::Key(_)) && (is_sample || self.is_in_key_order);
+        !suits_key && self.pages.is_some_and(|pages| pages > SMALL_TABLE_PAGES)
+    }
 }
 
 /// The result of pairing the two lists.
@@ -116,9 +141,12 @@ pub fn pair(
             table: facts.table,
             splits: if matches!(strategy, Strategy::Key(_)) { facts.splits } else { Vec::new() },
             strategy,
+            common_key: if facts.key == counterpart.key { facts.key } else { Vec::new() },
             estimated_rows: facts.estimated_rows.max(0.0),
             generated: facts.generated,
             extension: facts.extension,
+            pages: facts.pages.zip(counterpart.pages).map(|(one, other)| one.max(other)),
+            is_in_key_order: facts.is_in_key_order,
         });
     }
     for ((schema, table), facts) in there {

@@ -2,6 +2,8 @@
 //! an interruption, and the results of the latest ones.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,19 +11,23 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use pgleap_host::state::records::{self, Record};
 use pgleap_proto::step::ValidatedOutput;
 use pgleap_proto::traffic::Comparison;
-use pgleap_system::error::Result;
+use pgleap_system::durable;
+use pgleap_system::error::{Result, WithContext};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::keyed::Segment;
+use super::scan::Pass;
 use super::scope::Scope;
 
 /// Time between two writes of the progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the record of a comparison that has not ended.
 const UNFINISHED: &str = "unfinished";
-/// Names of the latest results: of everything, and of a part.
-const RESULTS: [&str; 2] = ["whole", "part"];
+/// The same for the step, which a user's comparison does not replace.
+const UNFINISHED_STEP: &str = "step";
+/// Names of the latest results: of everything, of a part, and of a step that has compared only a part.
+const RESULTS: [&str; 3] = ["whole", "part", "sample"];
 /// Number of differing tables that a status reply names.
 const MAX_NAMED_TABLES: usize = 10;
 
@@ -36,6 +42,12 @@ pub struct Unfinished {
     finished: BTreeMap<String, BTreeSet<String>>,
     /// Tables in progress, by database and name.
     left: BTreeMap<String, BTreeMap<String, Remaining>>,
+    /// Tables in progress that are read by pages, by [`table_id`].
+    #[serde(default)]
+    passes: BTreeMap<String, Vec<Pass>>,
+    /// For the step: identifies the two primaries.
+    #[serde(default)]
+    primaries: String,
 }
 
 /// What is left of a table.
@@ -78,6 +90,7 @@ pub struct Progress {
     pub is_background: bool,
     /// Databases with a gap in replication. Differences in their tables of extensions count like any other.
     pub with_gap: Vec<String>,
+    is_step: bool,
     state: Mutex<(Unfinished, Option<Instant>)>,
 }
 
@@ -85,6 +98,18 @@ impl Progress {
     /// A comparison that has compared nothing yet.
     pub fn begin(state_dir: &Path, operation: &str, scope: Scope) -> Progress {
         Progress::of(state_dir, operation, Unfinished { scope, ..Unfinished::default() })
+    }
+
+    /// The step's comparison. It resumes an interrupted one of the same scope and `primaries`.
+    pub fn of_step(state_dir: &Path, operation: &str, scope: Scope, primaries: String) -> Result<Progress> {
+        let unfinished = records::load::<Unfinished>(state_dir, operation, UNFINISHED_STEP)?
+            .filter(|earlier| earlier.scope == scope && earlier.primaries == primaries)
+            .unwrap_or(Unfinished { scope, primaries, ..Unfinished::default() });
+        Ok(Progress { is_step: true, ..Progress::of(state_dir, operation, unfinished) })
+    }
+
+    fn name(&self) -> &'static str {
+        if self.is_step { UNFINISHED_STEP } else { UNFINISHED }
     }
 
     /// The same comparison, of which only the result is recorded.
@@ -97,15 +122,43 @@ impl Progress {
         self.place.as_ref().filter(|_| !self.is_background)
     }
 
-    /// Records that the comparison starts. This replaces the record of an interrupted one.
-    pub fn start(&self) -> Result<()> {
+    /// Records the progress now. This replaces the record of an interrupted comparison.
+    pub fn flush(&self) -> Result<()> {
         let Some((state_dir, operation)) = self.resumable() else { return Ok(()) };
-        records::save_compact(state_dir, operation, UNFINISHED, &self.lock().0)
+        let state = self.lock();
+        records::save_compact(state_dir, operation, self.name(), &state.0)?;
+        remove_hashes(state_dir, operation, self.name(), |id| !state.0.passes.contains_key(id))
+    }
+
+    /// The passes over a table so far, and the file for their unmatched rows.
+    pub(super) fn passes(&self, table: (&str, &str)) -> io::Result<(File, Vec<Pass>)> {
+        let Some((state_dir, operation)) = self.resumable() else {
+            return Ok((self.temporary_file()?, Vec::new()));
+        };
+        let id = table_id(table);
+        let path =
+            state_dir.join(Unfinished::DIRECTORY).join(operation).join(format!("{id}.{}", self.name()));
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        Ok((file, self.lock().0.passes.get(&id).cloned().unwrap_or_default()))
+    }
+
+    /// Records the passes over a table. Without any, its file is removed.
+    pub(super) fn save_passes(&self, table: (&str, &str), passes: &[Pass]) -> Result<()> {
+        match passes {
+            [] => self.lock().0.passes.remove(&table_id(table)),
+            _ => self.lock().0.passes.insert(table_id(table), passes.to_vec()),
+        };
+        self.flush()
+    }
+
+    /// A file without a name.
+    pub(super) fn temporary_file(&self) -> io::Result<File> {
+        self.place.as_ref().map_or_else(tempfile::tempfile, |(state_dir, _)| tempfile::tempfile_in(state_dir))
     }
 
     /// Removes the record of the progress, so that the comparison cannot be resumed.
     pub fn discard(&self) -> Result<()> {
-        self.resumable().map_or(Ok(()), |(state_dir, operation)| interrupt(state_dir, operation))
+        self.resumable().map_or(Ok(()), |(state_dir, operation)| remove(state_dir, operation, self.name()))
     }
 
     /// Resumes an interrupted comparison; `None` if there is none.
@@ -192,7 +245,12 @@ impl Progress {
             earlier.unresolved.as_mut()?.retain(|table| !is_cleared(table));
             Some(earlier)
         };
-        let [name, other] = [!is_whole, is_whole].map(|is_part| RESULTS[usize::from(is_part)]);
+        let [whole, part, sample] = RESULTS;
+        let name = match self.is_step {
+            _ if is_whole => whole,
+            false => part,
+            true => sample,
+        };
         let mut unresolved = remaining(name).and_then(|earlier| earlier.unresolved).unwrap_or_default();
         unresolved.extend(output.differing.iter().map(|one| (one.database.clone(), one.table.clone())));
         let ended = Completed {
@@ -204,8 +262,10 @@ impl Progress {
             unresolved: Some(unresolved),
         };
         records::save(state_dir, operation, name, &ended)?;
-        if let Some(earlier) = remaining(other) {
-            records::save(state_dir, operation, other, &earlier)?;
+        for other in RESULTS.into_iter().filter(|other| *other != name) {
+            if let Some(earlier) = remaining(other) {
+                records::save(state_dir, operation, other, &earlier)?;
+            }
         }
         self.discard()
     }
@@ -231,7 +291,7 @@ impl Progress {
             return Ok(());
         }
         state.1 = Some(Instant::now());
-        records::save_compact(state_dir, operation, UNFINISHED, &state.0)
+        records::save_compact(state_dir, operation, self.name(), &state.0)
     }
 
     fn lock(&self) -> MutexGuard<'_, (Unfinished, Option<Instant>)> {
@@ -268,9 +328,43 @@ pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     read.map(comparison).collect()
 }
 
-/// Removes the record of a comparison that has not ended, so that it does not be resumed.
+/// Removes the records of comparisons that have not ended, so that they cannot be resumed.
 pub fn interrupt(state_dir: &Path, operation: &str) -> Result<()> {
-    records::remove::<Unfinished>(state_dir, operation, UNFINISHED)
+    [UNFINISHED, UNFINISHED_STEP].iter().try_for_each(|name| remove(state_dir, operation, name))
+}
+
+fn remove(state_dir: &Path, operation: &str, name: &str) -> Result<()> {
+    remove_hashes(state_dir, operation, name, |_| true)?;
+    records::remove::<Unfinished>(state_dir, operation, name)
+}
+
+/// Removes files of unmatched rows. Each is named after its [`table_id`] and its comparison's record.
+fn remove_hashes(
+    state_dir: &Path,
+    operation: &str,
+    name: &str,
+    is_unused: impl Fn(&str) -> bool,
+) -> Result<()> {
+    let record = records::path::<Unfinished>(state_dir, operation, name)?;
+    for file in
+        record.parent().and_then(|directory| directory.read_dir().ok()).into_iter().flatten().flatten()
+    {
+        if file
+            .file_name()
+            .to_string_lossy()
+            .split_once('.')
+            .is_some_and(|(id, of)| of == name && is_unused(id))
+        {
+            let path = file.path();
+            durable::remove(&path)
+                .with_context(|| format!("could not remove file \"{}\"", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+fn table_id((database, table): (&str, &str)) -> String {
+    blake3::hash(format!("{database}\0{table}").as_bytes()).to_string()
 }
 
 /// Forgets the differing tables of a database whose copy is dropped.
@@ -306,10 +400,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let at = directory.path();
         assert!(Progress::resume(at, "op-1").unwrap().is_none());
-        let scope = Scope { tables: vec!["a*".into()], sample_percent: 0 };
+        let scope = Scope { tables: vec!["a*".into()], ..Scope::default() };
         let progress = Progress::begin(at, "op-1", scope.clone());
         assert!(Progress::resume(at, "op-1").unwrap().is_none(), "it has not started");
-        progress.start().unwrap();
+        progress.flush().unwrap();
         // As if the last write were long ago.
         let write_next = || progress.lock().1 = None;
         let segments = crate::replication::validate::keyed::segments(&["5".into(), "9".into()]);
@@ -342,7 +436,11 @@ mod tests {
     fn a_differing_table_is_unresolved_until_all_its_rows_are_equal() {
         let directory = tempfile::tempdir().unwrap();
         let compare = |tables: &[&str], sample_percent, equal: &[&str], differing: &[&str]| {
-            let scope = Scope { tables: tables.iter().map(|&table| table.into()).collect(), sample_percent };
+            let scope = Scope {
+                tables: tables.iter().map(|&table| table.into()).collect(),
+                sample_percent,
+                skips_rows: false,
+            };
             let progress = Progress::begin(directory.path(), "op-1", scope);
             for table in equal {
                 progress.table(("d", table), 1).unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::state::evidence;
+use pgleap_proto::node::Node;
 use pgleap_proto::step::{Validate, ValidatedOutput};
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Result, StepError, required};
@@ -17,12 +18,14 @@ use super::applied::SlotWait;
 use super::record::{self, Progress};
 use super::run::Comparison;
 use super::scope::Scope;
-use super::side::{Local, Remote, Side};
+use super::side::{Local, Remote, Side, Source, Throttle};
 
 /// Default if the request sets no value.
 const DEFAULT_PARALLEL: u32 = 2;
 /// Default if the request sets no value. A chunk of this size takes a tenth of a second.
 const DEFAULT_CHUNK_ROWS: u32 = 100_000;
+/// Default if the request sets no value.
+const DEFAULT_MAX_SNAPSHOT: Duration = Duration::from_secs(60);
 /// How long a comparison waits for one that its caller has just canceled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,19 +48,28 @@ impl Compare<'_> {
         let subscriber = required(&params.node, "node")?;
         let publisher = required(&params.publisher_node, "publisher_node")?;
         let remote = Remote::connect(&params.publisher_agent, &publisher.host, self.tls).await?;
-        let rate = params.rows_per_second;
-        let publisher = Arc::new(Side::new(publisher.clone(), Box::new(remote), rate));
+        let side = |node: &Node, source: Box<dyn Source>| {
+            let mut side = Side::new(node.clone(), source, params.rows_per_second);
+            side.throttle = Some(Throttle {
+                state_dir: self.config.state_dir.clone(),
+                operation: self.operation.to_owned(),
+                node: subscriber.name.clone(),
+            });
+            Arc::new(side)
+        };
+        let publisher = side(publisher, Box::new(remote));
         let slots = params.slots.iter().map(|slot| (slot.database.clone(), slot.slot.clone()));
         let or = |given: u32, default: u32| if given == 0 { default } else { given };
         let is_background = progress.is_background;
         let comparison = Comparison {
             applied: Arc::new(SlotWait::new(publisher.clone(), slots)),
             publisher,
-            subscriber: Arc::new(Side::new(subscriber.clone(), Box::new(Local), rate)),
+            subscriber: side(subscriber, Box::new(Local)),
             subscription: Some(params.subscription.clone()),
             databases: params.slots.iter().map(|slot| slot.database.clone()).collect(),
             parallel: or(params.parallel, DEFAULT_PARALLEL) as usize,
             chunk_rows: u64::from(or(params.chunk_rows, DEFAULT_CHUNK_ROWS)),
+            max_snapshot: params.max_snapshot_ms.map_or(DEFAULT_MAX_SNAPSHOT, Duration::from_millis),
             progress: Arc::new(progress),
         };
         let output = comparison.run(self.report.clone()).await?;
@@ -74,12 +86,13 @@ impl Compare<'_> {
     pub fn progress(&self, params: &Validate) -> Result<Progress> {
         let state_dir = &self.config.state_dir;
         if !params.resume {
-            let scope = Scope { tables: params.tables.clone(), sample_percent: params.sample_percent };
-            return Ok(Progress::begin(state_dir, self.operation, scope));
+            return Ok(Progress::begin(state_dir, self.operation, Scope::of(params)));
         }
         Progress::resume(state_dir, self.operation)?.ok_or_else(|| {
             StepError::unspecified("there is no interrupted validation to resume")
-                .with_detail("The last one completed, failed, or was canceled by a switchover.")
+                .with_detail(
+                    "The last one completed, found replication stopped, or was canceled by a switchover.",
+                )
                 .with_hint("Start a new one without --resume.")
         })
     }

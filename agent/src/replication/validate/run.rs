@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use futures::StreamExt;
 use pgleap_common::pg_version::{Feature, PgVersion};
@@ -16,13 +17,13 @@ use pgleap_system::report::Reporter;
 use tokio_postgres::error::SqlState;
 
 use super::applied::Applied;
+use super::job::{ChunkSize, Job, Stop};
 use super::keyed::{self, Segment};
 use super::pairing::{self, Listed, Pair, Paired, Strategy};
 use super::record::Progress;
 use super::side::Side;
-use super::suspects::{Job, Stop};
 use super::tally::Tally;
-use super::{keyless, subscription};
+use super::{keyless, paged, subscription};
 
 /// Maximum number of times to read the lists of tables. Tables that are created meanwhile are compared, too.
 const MAX_LISTINGS: usize = 4;
@@ -44,6 +45,8 @@ pub struct Comparison {
     pub parallel: usize,
     /// Rows in a chunk.
     pub chunk_rows: u64,
+    /// The time limit of one read.
+    pub max_snapshot: Duration,
     /// What is compared already, and which tables and share of their rows to compare.
     pub progress: Arc<Progress>,
 }
@@ -67,12 +70,15 @@ impl Comparison {
     pub async fn run(&self, report: Reporter) -> Result<ValidatedOutput> {
         // Until here, an interrupted comparison can still be resumed.
         self.check_scope().await?;
-        self.progress.start()?;
+        self.progress.flush()?;
         let compared = self.compare(report).await;
         match &compared {
             Ok(output) => self.progress.end(output)?,
             // Repairing replication may change rows that were already compared.
-            Err(_) => self.progress.discard()?,
+            Err(error) if error.is(Code::ValidationStalled) || error.is(Code::ReplicationObjectMissing) => {
+                self.progress.discard()?
+            }
+            Err(_) => self.progress.flush()?,
         }
         compared
     }
@@ -254,8 +260,11 @@ impl Comparison {
         }
         let on_publisher = Listed { node: &self.publisher.node.name, tables: &publisher.tables };
         let on_subscriber = Listed { node: &self.subscriber.node.name, tables: &subscriber.tables };
-        let paired =
+        let mut paired =
             pairing::pair(database, on_publisher, on_subscriber, known.as_ref().map(|known| &known.tables));
+        if scope.skips_rows {
+            paired.pairs.clear();
+        }
         Ok((Paired { row_text: publisher.row_text.min(subscriber.row_text), ..paired }, publisher.tables))
     }
 
@@ -290,49 +299,73 @@ impl Comparison {
             subscriber: self.subscriber.clone(),
             applied: self.applied.clone(),
             tally: tally.clone(),
-            chunk_rows: self.chunk_rows.max(1),
+            chunk: ChunkSize::new(self.chunk_rows.max(1)),
+            differing: Default::default(),
+            max_snapshot: self.max_snapshot,
             scope: self.progress.scope(),
             row_text,
         };
-        let units: Vec<Unit> = pairs.into_iter().flat_map(|pair| self.units(job(pair))).collect();
         let mut failed = BTreeMap::new();
-        let mut by_buckets: BTreeMap<String, Pair> = BTreeMap::new();
-        let mut running = futures::stream::iter(units).map(compare).buffer_unordered(self.parallel.max(1));
+        let mut units = Vec::new();
+        let parallel = self.parallel.max(1);
+        let mut without_key: BTreeMap<String, Pair> = BTreeMap::new();
+        let is_sample = !self.progress.scope().is_without_sample();
+        for pair in pairs {
+            let name = format!("{}.{}", pair.schema, pair.table);
+            if !pair.suits_pages(is_sample) || self.progress.left(database, &name).is_some() {
+                units.extend(self.units(job(pair)));
+                continue;
+            }
+            let job = job(pair.clone().for_pages());
+            match Box::pin(paged::compare(&job, &self.progress, parallel)).await {
+                Ok(rows) => self.note(&job, None, rows)?,
+                Err(Stop::Unpageable(why)) if job.pair.strategy != pair.strategy => {
+                    tally.note(format!("{database}: {name}: compared without its key, because {why}"));
+                    without_key.insert(name.clone(), pair);
+                }
+                Err(Stop::Unpageable(why)) => {
+                    tally.note(format!(
+                        "{database}: {name}: compared by a method that reads pages repeatedly, because {why}"
+                    ));
+                    units.extend(self.units(job));
+                    continue;
+                }
+                Err(stop) => drop(failed.insert(name.clone(), stop.into_table_error()?)),
+            }
+            tally.finished(&format!("{database}: {name}"));
+        }
+        let mut running = futures::stream::iter(units).map(compare).buffer_unordered(parallel);
         while let Some((Unit { job, segment, all, .. }, outcome)) = running.next().await {
+            let name = job.name();
             match outcome {
                 Ok(rows) => {
                     self.note(&job, segment.as_ref().map(|segment| (segment, all.as_slice())), rows)?
                 }
-                Err(Stop::Fatal(error)) => return Err(error),
-                Err(Stop::Table(error)) => {
-                    failed.entry(job.name()).or_insert(error);
-                }
                 Err(Stop::Disordered) => {
-                    self.progress.forget((database, &job.name()));
-                    by_buckets.insert(job.name(), job.pair.clone());
+                    tally.note(format!(
+                        "{database}: {name}: compared by full scans, because its key sorts differently on {} and {}",
+                        self.subscriber.node.name, self.publisher.node.name
+                    ));
+                    self.progress.forget((database, &name));
+                    without_key.insert(name, job.pair.clone());
+                }
+                // It has few pages, but large values.
+                Err(Stop::TooSlow) if segment.is_none() => drop(without_key.insert(name, job.pair.clone())),
+                Err(stop) => {
+                    failed.entry(name).or_insert(stop.into_table_error()?);
                 }
             }
         }
         drop(running);
-        for (name, mut pair) in by_buckets {
-            tally.note(format!(
-                "{database}: {name}: compared by full scans, because its key sorts differently on {} and {}",
-                self.subscriber.node.name, self.publisher.node.name
-            ));
-            pair.strategy = Strategy::Buckets { why: "different sort order".into() };
-            let job = job(pair);
-            match keyless::compare(&job).await {
+        for (name, pair) in without_key {
+            let job = job(Pair { strategy: Strategy::Buckets { why: String::new() }, ..pair });
+            let outcome = match job.pair.pages {
+                Some(_) => Box::pin(paged::compare(&job, &self.progress, parallel)).await,
+                None => keyless::compare(&job).await,
+            };
+            match outcome {
                 Ok(rows) => self.note(&job, None, rows)?,
-                Err(Stop::Fatal(error)) => return Err(error),
-                Err(Stop::Table(error)) => {
-                    failed.insert(name, error);
-                }
-                Err(Stop::Disordered) => {
-                    failed.insert(
-                        name,
-                        StepError::unspecified("unexpected sort order in a table without a key"),
-                    );
-                }
+                Err(stop) => drop(failed.insert(name, stop.into_table_error()?)),
             }
         }
         Ok(failed)

@@ -2,6 +2,7 @@
 
 use pgleap_common::glob::matches;
 use pgleap_proto::agent::TableFacts;
+use pgleap_proto::step::Validate;
 use serde::{Deserialize, Serialize};
 
 /// What a comparison covers. The default is everything.
@@ -11,9 +12,21 @@ pub struct Scope {
     pub tables: Vec<String>,
     /// Share of the rows of each large table, in percent. 0: all.
     pub sample_percent: u32,
+    /// Compare only the lists of tables and columns.
+    #[serde(default)]
+    pub skips_rows: bool,
 }
 
 impl Scope {
+    /// What the request covers.
+    pub fn of(params: &Validate) -> Scope {
+        Scope {
+            tables: params.tables.clone(),
+            sample_percent: params.sample_percent,
+            skips_rows: params.skips_rows,
+        }
+    }
+
     /// Whether the table, or a partitioned table to which it belongs, matches a pattern.
     pub fn includes(&self, facts: &TableFacts) -> bool {
         self.tables.is_empty() || self.tables.iter().any(|pattern| names(pattern, facts))
@@ -31,11 +44,14 @@ impl Scope {
 
     /// Whether every row of the tables is compared.
     pub fn is_without_sample(&self) -> bool {
-        matches!(self.sample_percent, 0 | 100..)
+        !self.skips_rows && matches!(self.sample_percent, 0 | 100..)
     }
 
     /// The scope in words. Empty if it is everything.
     pub fn text(&self) -> String {
+        if self.skips_rows {
+            return "no rows, only the lists of tables".to_owned();
+        }
         let tables = match self.tables.len() {
             0 => None,
             1..=10 => Some(format!("tables {}", self.tables.join(", "))),
@@ -66,7 +82,7 @@ mod tests {
     }
 
     fn scope(tables: &[&str]) -> Scope {
-        Scope { tables: tables.iter().map(|&table| table.to_owned()).collect(), sample_percent: 0 }
+        Scope { tables: tables.iter().map(|&table| table.to_owned()).collect(), ..Scope::default() }
     }
 
     #[test]

@@ -1,25 +1,35 @@
 //! The two clusters of the comparison behind one narrow interface: a node of this host, or one that another
 //! agent reads.
 
+use std::io;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use pgleap_common::tls::TlsIdentity;
+use pgleap_host::state::records::{self, Record};
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{
     HashRowsReply, HashRowsRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
 };
 use pgleap_proto::node::Node;
-use pgleap_system::error::{Diagnostic, Result, StepError};
+use pgleap_system::error::{Diagnostic, Result, StepError, WithContext};
 use pgleap_system::peer_client::{self, refused};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::limit::RateLimit;
-use super::{hash, tables};
+use super::spool::Spool;
+use super::{hash, located, tables};
+
+/// The parts of a long reply.
+pub type Replies = BoxStream<'static, Result<HashRowsReply>>;
 
 /// Reads the rows of one cluster.
 #[async_trait]
@@ -28,6 +38,8 @@ pub trait Source: Send + Sync {
     async fn tables(&self, request: TablesRequest) -> Result<TablesReply>;
     /// Row hashes.
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply>;
+    /// Keys and hashes of recently written rows.
+    async fn written_rows(&self, request: HashRowsRequest) -> Result<Replies>;
     /// Positions of slots.
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply>;
 }
@@ -42,6 +54,9 @@ impl Source for Local {
     }
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         hash::hash_rows(request).await
+    }
+    async fn written_rows(&self, request: HashRowsRequest) -> Result<Replies> {
+        Ok(located::written_rows(request))
     }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         crate::replication::validate::positions::slot_positions(request, None).await
@@ -75,6 +90,12 @@ impl Source for Remote {
             .map(Response::into_inner)
             .map_err(|status| peer_error(&self.host, "could not hash rows", &status))
     }
+    async fn written_rows(&self, request: HashRowsRequest) -> Result<Replies> {
+        let host = self.host.clone();
+        let failed = move |status| peer_error(&host, "could not hash rows", &status);
+        let replies = self.client.clone().written_rows(request).await.map_err(&failed)?;
+        Ok(replies.into_inner().map_err(failed).boxed())
+    }
     async fn slot_positions(&self, request: SlotPositionsRequest) -> Result<SlotPositionsReply> {
         let reply = self.client.clone().slot_positions(request).await;
         reply
@@ -86,20 +107,49 @@ impl Source for Remote {
 /// Waits between attempts at the same request, in milliseconds. Reading twice does no harm. So the comparison
 /// survives a lost connection, a restarted agent, or a lock that another session held for a while.
 const RETRY_DELAYS_MS: [u64; 6] = [100, 500, 2_000, 5_000, 10_000, 20_000];
+/// A reader that waits notices a new limit after this time.
+const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The limit of `pgleap throttle`, in bytes a second. It overrides the plan's.
+#[derive(Serialize, Deserialize)]
+pub struct MaxRate(pub u64);
+
+impl Record for MaxRate {
+    const DIRECTORY: &'static str = "copy-rates";
+}
+
+/// Where to find the [`MaxRate`].
+#[derive(Clone)]
+pub struct Throttle {
+    /// The agent's state directory.
+    pub state_dir: PathBuf,
+    /// The operation.
+    pub operation: String,
+    /// The subscriber's primary.
+    pub node: String,
+}
+
+struct Limits {
+    rows: RateLimit,
+    bytes: RateLimit,
+}
 
 /// One cluster: its node, how to read it, and how fast.
 pub struct Side {
     /// The node.
     pub node: Node,
+    /// A limit that may change at any time.
+    pub throttle: Option<Throttle>,
     source: Box<dyn Source>,
-    limit: Mutex<RateLimit>,
+    limit: Mutex<Limits>,
     start: Instant,
 }
 
 impl Side {
     /// A cluster to read at no more than this many rows a second; 0 for no limit.
     pub fn new(node: Node, source: Box<dyn Source>, rows_per_second: u64) -> Side {
-        Side { node, source, limit: Mutex::new(RateLimit::new(rows_per_second)), start: Instant::now() }
+        let limit = Mutex::new(Limits { rows: RateLimit::new(rows_per_second), bytes: RateLimit::new(0) });
+        Side { node, throttle: None, source, limit, start: Instant::now() }
     }
 
     /// The list of tables.
@@ -114,21 +164,59 @@ impl Side {
     }
 
     /// Row hashes, within the rate.
-    pub async fn hash_rows(&self, mut request: HashRowsRequest) -> Result<HashRowsReply> {
-        request.node = Some(self.node.clone());
-        loop {
-            let wait = self.limited(|limit, now| limit.wait(now));
-            if wait.is_zero() {
-                break;
-            }
-            sleep(wait).await;
-        }
+    pub async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
+        let request = self.admit(request).await?;
         let reply = self.with_retries(|| self.source.hash_rows(request.clone())).await?;
-        // Looking up a key costs about as much as a row of a range, whether the row exists or not. A scan
-        // reads more rows than it returns, but only the returned rows are known.
-        let rows = reply.rows.max(request.keys.len() as u64);
-        self.limited(|limit, now| limit.charge(now, rows));
+        self.charge(&request, &reply);
         Ok(reply)
+    }
+
+    /// The replies that have recently written rows, and the last reply.
+    pub(super) async fn written_rows(
+        &self,
+        request: HashRowsRequest,
+        spool: impl Fn() -> io::Result<Spool>,
+    ) -> Result<(Spool, HashRowsReply)> {
+        let request = self.admit(request).await?;
+        let context = || "could not write row hashes to the state directory";
+        self.with_retries(|| async {
+            let mut rows = spool().with_context(context)?;
+            let mut replies = self.source.written_rows(request.clone()).await?;
+            while let Some(reply) = replies.try_next().await? {
+                if reply.each.is_empty() {
+                    self.charge(&request, &reply);
+                    return Ok((rows, reply));
+                }
+                rows.push(&reply).with_context(context)?;
+            }
+            Err(StepError::unspecified("the list of written rows is incomplete"))
+        })
+        .await
+    }
+
+    /// Waits for as long as the limits require, and completes the request.
+    async fn admit(&self, request: HashRowsRequest) -> Result<HashRowsRequest> {
+        loop {
+            if let Some(Throttle { state_dir, operation, node }) = &self.throttle
+                && let Some(MaxRate(rate)) = records::load(state_dir, operation, node)?
+            {
+                self.limited(|limit, _| limit.bytes.set(rate));
+            }
+            let wait = self.limited(|limit, now| limit.rows.wait(now).max(limit.bytes.wait(now)));
+            if wait.is_zero() {
+                return Ok(HashRowsRequest { node: Some(self.node.clone()), ..request });
+            }
+            sleep(wait.min(THROTTLE_POLL_INTERVAL)).await;
+        }
+    }
+
+    fn charge(&self, request: &HashRowsRequest, reply: &HashRowsReply) {
+        self.limited(|limit, now| {
+            // Looking up a key costs about as much as a row of a range, whether the row exists or not. A scan
+            // reads more rows than it returns, but only the returned rows are known.
+            limit.rows.charge(now, reply.rows.max(request.keys.len() as u64));
+            limit.bytes.charge(now, reply.bytes_read);
+        });
     }
 
     /// Positions of slots.
@@ -137,7 +225,7 @@ impl Side {
         self.with_retries(|| self.source.slot_positions(request.clone())).await
     }
 
-    fn limited<T>(&self, f: impl FnOnce(&mut RateLimit, Duration) -> T) -> T {
+    fn limited<T>(&self, f: impl FnOnce(&mut Limits, Duration) -> T) -> T {
         let mut limit = self.limit.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         f(&mut limit, self.start.elapsed())
     }

@@ -282,6 +282,51 @@ impl Table {
         )
     }
 
+    /// Returns one bytea with the hash and TID of each row in these pages. A server without TID range scans tries this
+    /// many `items` in each page.
+    pub fn by_pages(&self, pages: std::ops::Range<u64>, items: Option<u64>) -> String {
+        let std::ops::Range { start, end } = pages;
+        let filter = match items {
+            None => format!("t.ctid >= '({start},0)' AND t.ctid < '({end},0)'"),
+            Some(items) => format!(
+                "t.ctid = ANY (ARRAY(SELECT pg_catalog.format('(%s,%s)', page, item)::tid \
+                 FROM pg_catalog.generate_series({start}, {end} - 1) AS page, pg_catalog.generate_series(1, {items}) AS item))"
+            ),
+        };
+        format!(
+            "SELECT coalesce(pg_catalog.string_agg(pg_catalog.int8send({}) || pg_catalog.tidsend(place), ''), '') \
+             FROM (SELECT {} AS r, t.ctid AS place FROM {} WHERE {filter}) AS x",
+            hash(0),
+            self.row_text(),
+            self.from()
+        )
+    }
+
+    /// Returns `key` text[] and `hash` int8 of the rows with the TIDs in the parameter.
+    pub fn by_tids(&self) -> String {
+        self.each_where("t.ctid = ANY ($1::tid[])")
+    }
+
+    /// The same for the rows that this transaction or a later one has written. Frozen rows keep their `xmin`, so it also
+    /// returns those of earlier epochs with such an ID.
+    pub fn written_since(&self, xid: u64) -> String {
+        self.each_where(&format!(
+            "pg_catalog.age(t.xmin) BETWEEN 0 AND (SELECT pg_catalog.age('{}'::xid))",
+            xid as u32
+        ))
+    }
+
+    fn each_where(&self, filter: &str) -> String {
+        format!(
+            "SELECT ARRAY[{}]::text[] AS key, {} AS hash FROM (SELECT {}{} AS r FROM {} WHERE {filter}) AS x",
+            self.key_names("::text"),
+            hash(0),
+            self.key_columns(),
+            self.row_text(),
+            self.from()
+        )
+    }
+
     fn bucketed_rows(&self, buckets: u32) -> String {
         format!(
             "SELECT h1, h2, (((h1 % {buckets}) + {buckets}) % {buckets})::int4 AS b FROM \

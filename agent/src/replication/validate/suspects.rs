@@ -1,27 +1,18 @@
 //! Reads suspected rows repeatedly until each is settled (by the rules of [`super::settle`]).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{HashRowsRequest, RowKey};
-use pgleap_system::error::{Result, StepError};
 use tokio::time::{Instant, sleep};
 
-use super::applied::Applied;
 use super::hash;
-use super::pairing::{Pair, Strategy};
-use super::scope::Scope;
+use super::job::{Job, Key, Role, Stop};
 use super::settle::{Difference, Round, RowState, Suspect, Verdict};
-use super::side::Side;
-use super::tally::Tally;
 
-/// Number of rows to look up in one request.
-const BATCH_ROWS: usize = 500;
-/// The comparison of a table stops after this many differing rows. The table is wrong, and a list of all rows
-/// would not help.
-const MAX_DIFFERING_ROWS: u64 = 1000;
+/// Number of suspected rows to keep in memory. They share a wait for the lag.
+pub const GROUP_ROWS: usize = 100_000;
 /// After this many rounds, rows that were written in each round are sampled continuously.
 const SAMPLE_AFTER_ROUNDS: u32 = 4;
 /// Duration of one such sampling.
@@ -33,97 +24,27 @@ const MAX_ROUNDS: u32 = 60;
 /// Number of differing rows whose columns are named.
 const MAX_DETAILED_ROWS: u64 = 5;
 
-/// Why the comparison of a table ended early.
-#[derive(Debug)]
-pub enum Stop {
-    /// The whole validation cannot continue.
-    Fatal(StepError),
-    /// This table cannot be compared.
-    Table(StepError),
-    /// The subscriber orders the key differently than the publisher.
-    Disordered,
-}
-
-/// One table under comparison.
-pub struct Job {
-    /// Database of the table.
-    pub database: String,
-    /// What is known of the table.
-    pub pair: Pair,
-    /// The publisher.
-    pub publisher: Arc<Side>,
-    /// The subscriber.
-    pub subscriber: Arc<Side>,
-    /// How to wait for the subscriber.
-    pub applied: Arc<dyn Applied>,
-    /// Collects the results.
-    pub tally: Arc<Tally>,
-    /// Rows in a chunk.
-    pub chunk_rows: u64,
-    /// Share of the rows to compare.
-    pub scope: Scope,
-    /// How both agents write a row as text before they hash it.
-    pub row_text: u32,
-}
-
-impl Stop {
-    /// The reason for a failed read. A temporary problem that lasted through all attempts (a lost agent, a
-    /// server that is down, a lock held for minutes) stops the whole validation. Otherwise every table would
-    /// wait for it again.
-    pub fn from_read_error(error: StepError) -> Stop {
-        if error.is_permanent() { Stop::Table(error) } else { Stop::Fatal(error) }
-    }
-}
-
-type Key = Vec<String>;
-
-impl Job {
-    /// `schema.table`.
-    pub fn name(&self) -> String {
-        format!("{}.{}", self.pair.schema, self.pair.table)
-    }
-
-    /// A request for this table. It has the key if the table is compared by key.
-    pub fn request(&self) -> HashRowsRequest {
-        HashRowsRequest {
-            database: self.database.clone(),
-            schema: self.pair.schema.clone(),
-            table: self.pair.table.clone(),
-            key: match &self.pair.strategy {
-                Strategy::Key(key) => key.clone(),
-                Strategy::Buckets { .. } => Vec::new(),
-            },
-            row_text: self.row_text,
-            ..Default::default()
-        }
-    }
-
-    /// Waits until the subscriber has applied everything that the publisher had at `lsn`.
-    ///
-    /// # Errors
-    /// Always fatal: nothing can be compared without it.
-    pub async fn applied(&self, lsn: Lsn) -> Result<(), Stop> {
-        self.applied.reached(&self.database, lsn).await.map_err(Stop::Fatal)
-    }
-
-    /// Whether enough differing rows are known. Adds a note about that once.
-    pub fn has_reached_limit(&self) -> bool {
-        let enough = self.tally.different_rows(&self.database, &self.name()) >= MAX_DIFFERING_ROWS;
-        if enough {
-            self.tally.note(format!(
-                "{}: {}: the comparison stopped after {MAX_DIFFERING_ROWS} differing rows; there may be more",
-                self.database,
-                self.name()
-            ));
-        }
-        enough
-    }
-}
-
 /// Settles rows of a table that has a key. Returns how many differ.
-pub async fn settle(job: &Job, keys: Vec<Key>) -> Result<u64, Stop> {
+pub async fn settle(job: &Job, mut keys: Vec<Key>) -> Result<u64, Stop> {
     let mut different = 0;
-    for batch in keys.chunks(BATCH_ROWS) {
+    // Each batch waits for the lag. So first let all rows share a wait, for as long as that clears most of them.
+    while keys.len() > job.chunk.lookups() {
+        let mut expected = Vec::new();
+        let mut latest = Lsn::INVALID;
+        for batch in keys.chunks(job.chunk.lookups()) {
+            let (mut found, lsn) = read(job, Role::Publisher, batch.iter(), &[]).await?;
+            expected
+                .extend(batch.iter().map(|key| (key.clone(), found.remove(key).unwrap_or_default().rows)));
+            latest = lsn;
+        }
+        job.applied(latest).await?;
+        let before = keys.len();
+        keys = unlike_on_subscriber(job, expected).await?;
+        if keys.len() > before / 2 {
+            break;
+        }
+    }
+    for batch in keys.chunks(job.chunk.lookups()) {
         if job.has_reached_limit() {
             break;
         }
@@ -132,14 +53,29 @@ pub async fn settle(job: &Job, keys: Vec<Key>) -> Result<u64, Stop> {
     Ok(different)
 }
 
+/// The keys under which the subscriber does not have these hashes.
+pub async fn unlike_on_subscriber(job: &Job, expected: Vec<(Key, Vec<i64>)>) -> Result<Vec<Key>, Stop> {
+    let mut unlike = Vec::new();
+    for batch in expected.chunks(job.chunk.lookups()) {
+        let keys = Vec::from_iter(batch.iter().map(|(key, _)| key));
+        let (mut found, _) = read(job, Role::Subscriber, keys.into_iter(), &[]).await?;
+        for (key, hashes) in batch {
+            if found.remove(key).unwrap_or_default().rows != *hashes {
+                unlike.push(key.clone());
+            }
+        }
+    }
+    Ok(unlike)
+}
+
 async fn settle_batch(job: &Job, keys: &[Key]) -> Result<u64, Stop> {
     let mut open: BTreeMap<Key, Suspect> = keys.iter().map(|key| (key.clone(), Suspect::default())).collect();
-    let (mut before, mut lsn) = read(job, &job.publisher, open.keys(), &[]).await?;
+    let (mut before, mut lsn) = read(job, Role::Publisher, open.keys(), &[]).await?;
     let mut different = 0;
     while !open.is_empty() {
         job.applied(lsn).await?;
-        let (subscriber, _) = read(job, &job.subscriber, open.keys(), &[]).await?;
-        let (after, after_lsn) = read(job, &job.publisher, open.keys(), &[]).await?;
+        let (subscriber, _) = read(job, Role::Subscriber, open.keys(), &[]).await?;
+        let (after, after_lsn) = read(job, Role::Publisher, open.keys(), &[]).await?;
         let mut changing = Vec::new();
         let mut verdicts = Vec::new();
         open.retain(|key, suspect| {
@@ -190,13 +126,13 @@ async fn settle_batch(job: &Job, keys: &[Key]) -> Result<u64, Stop> {
 /// What one cluster has under these keys now.
 async fn read<'k>(
     job: &Job,
-    side: &Side,
+    role: Role,
     keys: impl Iterator<Item = &'k Key>,
     columns: &[String],
 ) -> Result<(BTreeMap<Key, RowState>, Lsn), Stop> {
     let keys = keys.map(|key| RowKey { column: key.clone() }).collect();
     let request = HashRowsRequest { keys, columns: columns.to_vec(), ..job.request() };
-    let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+    let reply = job.read(role, request).await?;
     let mut observed: BTreeMap<Key, RowState> = BTreeMap::new();
     for row in reply.each {
         let entry = observed.entry(row.key).or_default();
@@ -220,17 +156,17 @@ async fn sample_states(
 ) -> Result<BTreeSet<Key>, Stop> {
     let keys: Vec<&Key> = keys.collect();
     let until = Instant::now() + SAMPLING_DURATION;
-    let states = async |side: &Side| {
+    let states = async |role: Role| {
         let mut states: BTreeMap<Key, BTreeSet<Vec<i64>>> = BTreeMap::new();
         while Instant::now() < until {
-            let (mut observed, _) = read(job, side, keys.iter().copied(), columns).await?;
+            let (mut observed, _) = read(job, role, keys.iter().copied(), columns).await?;
             for &key in &keys {
                 states.entry(key.clone()).or_default().insert(observed.remove(key).unwrap_or_default().rows);
             }
         }
         Ok::<_, Stop>(states)
     };
-    let (publisher, subscriber) = tokio::try_join!(states(&job.publisher), states(&job.subscriber))?;
+    let (publisher, subscriber) = tokio::try_join!(states(Role::Publisher), states(Role::Subscriber))?;
     let matched = subscriber
         .into_iter()
         .filter(|(key, states)| publisher.get(key).is_some_and(|o| !o.is_disjoint(states)));
@@ -246,7 +182,7 @@ async fn moving_row(job: &Job, key: &Key) -> Result<u64, Stop> {
         return Ok(0);
     }
     let example = format!("{}: columns {} differ, while others keep changing", show(key), wrong.join(", "));
-    job.tally.differs(&job.database, &job.name(), 1, Some(example));
+    job.differs(key, 1, example);
     Ok(1)
 }
 
@@ -256,12 +192,12 @@ async fn wrong_columns(job: &Job, key: &Key) -> Result<Vec<String>, Stop> {
     let mut wrong = Vec::new();
     for name in names.await.map_err(Stop::from_read_error)? {
         let column = [name.clone()];
-        let mut before = read(job, &job.publisher, std::iter::once(key), &column).await?;
+        let mut before = read(job, Role::Publisher, std::iter::once(key), &column).await?;
         let mut proofs = 0;
         for _ in 0..4 {
             job.applied(before.1).await?;
-            let (subscriber, _) = read(job, &job.subscriber, std::iter::once(key), &column).await?;
-            let after = read(job, &job.publisher, std::iter::once(key), &column).await?;
+            let (subscriber, _) = read(job, Role::Subscriber, std::iter::once(key), &column).await?;
+            let after = read(job, Role::Publisher, std::iter::once(key), &column).await?;
             let rows = |side: &BTreeMap<Key, RowState>| side.get(key).map(|observed| observed.rows.clone());
             let is_stable = rows(&before.0) == rows(&after.0);
             proofs += u32::from(is_stable && rows(&subscriber) != rows(&after.0));
@@ -291,7 +227,7 @@ async fn report(job: &Job, key: &Key, difference: Difference, nth: u64) -> Resul
             what.push_str(&format!(" (a generated column: {subscriber} computes it itself)"));
         }
     }
-    job.tally.differs(&job.database, &job.name(), 1, Some(format!("{}: {what}", show(key))));
+    job.differs(key, 1, format!("{}: {what}", show(key)));
     Ok(())
 }
 

@@ -73,7 +73,13 @@ SELECT n.nspname::text, c.relname::text, k.key,
   CASE WHEN c.relispartition THEN
     (SELECT array_agg(pn.nspname || '.' || p.relname) FROM @partition_ancestors(c.oid) AS anc(relid)
       JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid
-      JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END
+      JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END,
+  -- Unlike pg_relation_size, this takes no lock.
+  greatest(c.relpages, (pg_catalog.pg_stat_file(pg_catalog.pg_relation_filepath(c.oid), true)).size
+    / pg_catalog.current_setting('block_size')::int8, 0),
+  CASE WHEN c.relpages > 100 AND pg_catalog.cardinality(k.key) = 1 THEN
+    (SELECT pg_catalog.abs(s.correlation) > 0.999 FROM pg_catalog.pg_stats s
+      WHERE s.schemaname = n.nspname AND s.tablename = c.relname AND s.attname = k.key[1]::name AND NOT s.inherited) END
 FROM pg_catalog.pg_class c
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 LEFT JOIN keys k ON k.indrelid = c.oid
@@ -181,6 +187,8 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             extension: row.try_get::<_, Option<_>>(8).with_context(context)?.unwrap_or_default(),
             column_names: row.try_get::<_, Option<_>>(9).with_context(context)?.unwrap_or_default(),
             partition_of: row.try_get::<_, Option<_>>(10).with_context(context)?.unwrap_or_default(),
+            pages: Some(row.try_get::<_, i64>(11).with_context(context)?.unsigned_abs()),
+            is_in_key_order: row.try_get::<_, Option<_>>(12).with_context(context)?.unwrap_or_default(),
             key,
         });
     }

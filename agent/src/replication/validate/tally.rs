@@ -77,6 +77,11 @@ impl Tally {
         self.progress(what, false);
     }
 
+    /// Takes back rows that are compared again.
+    pub fn retract(&self, rows: u64) {
+        self.rows.fetch_sub(rows, Relaxed);
+    }
+
     /// Counts a finished table.
     pub fn finished(&self, what: &str) {
         self.tables.fetch_add(1, Relaxed);
@@ -160,6 +165,7 @@ impl Tally {
             differing: found.differing.values().cloned().collect(),
             moving: self.moving.load(Relaxed),
             notes: found.notes.clone(),
+            scope: String::new(),
         }
     }
 

@@ -6,10 +6,12 @@ use std::sync::{Mutex, PoisonError};
 use async_trait::async_trait;
 use pgleap_common::units::count;
 use pgleap_host::state::evidence;
+use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, TableDifference, Validate, ValidatedOutput, output};
 use pgleap_system::context::Context;
-use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+use tokio_postgres::error::SqlState;
 
 use crate::replication::resync::Resync;
 use crate::replication::validate::record::{self, Progress};
@@ -20,7 +22,7 @@ use crate::step::{Probe, Step};
 /// Number of differing tables that the message names.
 const MAX_NAMED_TABLES: usize = 5;
 
-/// The step. An earlier comparison proves nothing about the present state, so the probe never finds the work
+/// The step. It resumes an interrupted comparison, but repeats a completed one, so the probe never finds the work
 /// done.
 pub struct ValidateStep {
     params: Validate,
@@ -56,14 +58,26 @@ impl Step for ValidateStep {
         let (state_dir, operation) = (&cx.config.state_dir, cx.operation.as_str());
         let compare = Compare { config: &cx.config, tls: &cx.tls, operation, report: &cx.report };
         let resync = Resync { compare, params: &self.params };
+        let scope = Scope::of(&self.params);
         let output = loop {
-            resync.repair_gaps().await?;
+            if resync.repair_gaps().await? {
+                record::interrupt(state_dir, operation)?;
+            }
             resync.copy_all().await?;
-            // An interrupted comparison is never resumed, because rows may have been repaired since.
-            let progress = Progress::begin(state_dir, operation, Scope::default());
+            let progress =
+                Progress::of_step(state_dir, operation, scope.clone(), primaries(old, new).await?)?;
             tokio::select! {
-                output = Box::pin(resync.validate(progress)) => break output?,
-                opened = resync.until_gap() => opened?,
+                output = Box::pin(resync.validate(progress)) => match output {
+                    // A migration may lock a table for any time.
+                    Err(error) if error.has_sqlstate(&SqlState::LOCK_NOT_AVAILABLE) => {
+                        cx.report.progress(0, 0, "", format!("waiting for a lock: {}", error.message));
+                    }
+                    output => break ValidatedOutput { scope: scope.text(), ..output? },
+                },
+                opened = resync.until_gap() => {
+                    opened?;
+                    record::interrupt(state_dir, operation)?;
+                }
             }
         };
         check_equal(&output, &cx.operation, &old.name, &new.name)?;
@@ -84,6 +98,15 @@ impl Step for ValidateStep {
         record::forget(&cx.config.state_dir, &cx.operation)?;
         evidence::forget(&cx.config.state_dir, &cx.operation)
     }
+}
+
+/// Changes with a failover, after which the comparison starts again.
+async fn primaries(old: &Node, new: &Node) -> Result<String> {
+    let session = sql::connect_any(new).await?;
+    let timeline = session.query_one("SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)", &[]).await;
+    let timeline: String =
+        timeline.with_context(|| format!("could not read the timeline of node {}", new.name))?.get(0);
+    Ok(format!("{} {} {timeline}", old.name, new.name))
 }
 
 fn name(difference: &TableDifference) -> String {

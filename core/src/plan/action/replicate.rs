@@ -53,6 +53,9 @@ pub(in crate::plan) fn validate(draft: &Draft<'_>, node: &NewNodeSpec) -> Action
         parallel: options.parallel,
         chunk_rows: options.chunk_rows,
         rows_per_second: options.rows_per_second,
+        sample_percent: options.sample_percent.unwrap_or_default(),
+        skips_rows: options.sample_percent == Some(0),
+        max_snapshot_ms: options.max_snapshot_ms,
         ..Validate::default()
     }))
 }

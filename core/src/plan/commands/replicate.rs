@@ -38,12 +38,17 @@ pub(in crate::plan) fn catch_up(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
 
 pub(in crate::plan) fn validate(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let options = &draft.cluster.options.validate;
+    let sample = match options.sample_percent {
+        None => String::new(),
+        Some(0) => return vec!["# compare no rows, only the lists of tables and columns".to_owned()],
+        Some(percent) => format!("in a sample of {percent}%, "),
+    };
     let bound = match options.rows_per_second {
         0 => "with no rate limit".to_owned(),
         rows => format!("at most {} per second", count(rows, "row", "rows")),
     };
     vec![format!(
-        "# compare hashes of {} at a time, {} in parallel, {bound}; read differing chunks again once \
+        "# {sample}compare hashes of {} at a time, {} in parallel, {bound}; read differing chunks again once \
          replication has caught up",
         count(options.chunk_rows, "row", "rows"),
         count(options.parallel, "table", "tables")

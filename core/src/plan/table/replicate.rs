@@ -60,7 +60,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "validate",
         each: Leader,
         at: At::NewLeader,
-        title: "Compare every row of {old} and {node}",
+        title: "Compare the rows of {old} and {node}",
         undo: None,
         waits_for: Some("differing chunks to match once replication has caught up"),
         after: &[OfLeader(Replicate, "catch_up")],
