@@ -137,12 +137,13 @@ async fn missing_row_is_found_although_it_moves_to_a_page_that_was_read() {
             servers.both("ALTER TABLE t ALTER id TYPE text");
             servers.subscriber("ALTER TABLE t ALTER id TYPE text COLLATE \"en-x-icu\"");
         }
-        servers.both("DELETE FROM t WHERE n <= 100");
+        // VACUUM ignores dead rows in less than 2% of the pages.
+        servers.both("DELETE FROM t WHERE n / 400 = 1");
         servers.both("VACUUM t");
         servers.subscriber("DELETE FROM t WHERE n IN (200, 11000)");
         let output =
             servers.compare_with("UPDATE t SET v = 'moved' WHERE n IN (200, 201, 11000, 11001)").await;
-        assert_eq!(servers.0[0].sql("postgres", "SELECT ctid < '(20,0)' FROM t WHERE n = 11000").trim(), "t");
+        assert_eq!(servers.0[0].sql("postgres", "SELECT ctid < '(99,0)' FROM t WHERE n = 11000").trim(), "t");
         assert_eq!(differing_rows(&output), [2], "{output:?}");
     }
 }
