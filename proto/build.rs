@@ -23,7 +23,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, ["proto"])?;
     // Plans without these fields stay as earlier releases store them.
     let omitted: [(&str, &[&str]); 4] = [
-        ("Option::is_none", &["CloneNode.neighbor", "PgBouncer.member", "Validate.max_snapshot_ms"]),
+        (
+            "Option::is_none",
+            &["CloneNode.neighbor", "CloneNode.max_rate", "PgBouncer.member", "Validate.max_snapshot_ms"],
+        ),
         ("String::is_empty", &[".pgleap.node.v1.Node.wal_dir", "ValidatedOutput.scope"]),
         ("Vec::is_empty", &["TakePort.poolers", "TakePort.old_members", "Member.later"]),
         (

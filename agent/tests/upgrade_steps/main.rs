@@ -145,6 +145,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
         TablespaceMap { from: n1.node.tablespaces[0].to.clone(), to: n2.node.tablespaces[0].to.clone() };
     let clone = Kind::CloneNode(CloneNode {
         neighbor: None,
+        max_rate: Some(1 << 30),
         node: Some(Node { tablespaces: vec![map], ..n2.node.clone() }),
         upstream: Some(world.conninfo(&n1.node)),
         slot: "again".into(),

@@ -101,6 +101,8 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("options.long_transaction", format!("{} ms", p.long_transaction_ms)),
             ("options.verify_sample_percent", p.verify_sample_percent.to_string()),
             ("options.disk_margin_percent", p.disk_margin_percent.to_string()),
+            ("options.clone_rate", p.clone_rate.map(pgleap_common::units::bytes).unwrap_or_default()),
+            ("options.parallel_clones", p.parallel_clones.to_string()),
             ("options.ddl", p.ddl.name().to_owned()),
             (
                 "options.streams",

@@ -284,6 +284,16 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
     let long = section.optional_duration_ms("long_transaction", "5m").unwrap_or(defaults.long_transaction_ms);
     let sample = section.optional_number("verify_sample_percent", 1, 100);
     let margin = section.optional_number("disk_margin_percent", 0, 1000);
+    let clone_rate = section.optional_size("clone_rate", 1);
+    // The range of pg_basebackup.
+    if clone_rate.is_some_and(|rate| !(32 << 10..=1 << 30).contains(&rate)) {
+        section.fault(
+            "clone_rate",
+            "the rate is out of range",
+            "Use a size from 32kB to 1GB, or omit the key.",
+        );
+    }
+    let parallel_clones = section.optional_number("parallel_clones", 1, 64);
     let ddl = section.optional_choice("ddl", &DdlSpec::NAMES.map(|(name, _)| name));
     let ddl = DdlSpec::NAMES.into_iter().find(|(name, _)| Some(*name) == ddl).map(|(_, policy)| policy);
     let resync = section.optional_choice("resync", &["automatic", "manual"]);
@@ -317,6 +327,8 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
         long_transaction_ms: long,
         verify_sample_percent: sample.map_or(defaults.verify_sample_percent, small),
         disk_margin_percent: margin.map_or(defaults.disk_margin_percent, small),
+        clone_rate,
+        parallel_clones: parallel_clones.map_or(defaults.parallel_clones, small),
         ddl: ddl.unwrap_or(defaults.ddl),
         manual_resync: resync == Some("manual"),
         streams,

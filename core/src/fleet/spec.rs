@@ -252,6 +252,10 @@ pub struct OptionsSpec {
     /// The space that must be left on every file system after seeding, as a percentage of the old cluster's
     /// size.
     pub disk_margin_percent: u32,
+    /// The limit of each clone, in bytes a second.
+    pub clone_rate: Option<u64>,
+    /// How many standbys are cloned from the new primary's seed at a time.
+    pub parallel_clones: u32,
     /// What happens to DDL on the cluster that accepts writes.
     #[serde(default)]
     pub ddl: DdlSpec,
@@ -333,6 +337,8 @@ impl Default for OptionsSpec {
             long_transaction_ms: 300_000,
             verify_sample_percent: 5,
             disk_margin_percent: 20,
+            clone_rate: None,
+            parallel_clones: 2,
             ddl: DdlSpec::default(),
             manual_resync: false,
             streams: None,

@@ -9,7 +9,7 @@ use pgleap_proto::{Code, Diagnostic};
 use super::draft::{Draft, reverse_tag};
 use super::subject::Subject;
 use super::table::{After, At, Each, Row, rows};
-use super::types::{Plan, PlannedStep};
+use super::types::{Phase, Plan, PlannedStep};
 use crate::check::{Facts, View, replicated};
 use crate::fleet::{ClusterSpec, Method};
 
@@ -65,6 +65,7 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
             }
         }
     }
+    limit_clones(&mut steps, cluster);
     Ok(Plan {
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
@@ -76,6 +77,21 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
         shared_hosts: Default::default(),
         steps,
     })
+}
+
+/// Has the standbys take turns at the seed. A standby's slot waits too, because it would retain WAL meanwhile.
+fn limit_clones(steps: &mut Vec<PlannedStep>, cluster: &ClusterSpec) {
+    let row = |name| Row::find(Phase::Seed, name, Each::Replica);
+    let (Some(slot), Some(clone)) = (row("create_physical_slot"), row("clone_node")) else { return };
+    let remote = cluster.new.nodes.iter().skip(1).filter(|node| cluster.neighbor(node).is_none());
+    for (earlier, node) in remote.clone().zip(remote.skip(cluster.options.parallel_clones as usize)) {
+        let position = |row: &Row| steps.iter().position(|step| step.id == row.id(&node.name));
+        let (Some(from), Some(to)) = (position(slot), position(clone)) else { continue };
+        // A plan lists each step after those that it depends on.
+        let mut step = steps.remove(from);
+        step.after.push(clone.id(&earlier.name));
+        steps.insert(to - 1, step);
+    }
 }
 
 fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<'a>, String> {

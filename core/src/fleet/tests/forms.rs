@@ -112,3 +112,10 @@ fn characters_that_look_like_syntax_are_named() {
     let error = parse(&broken(&[("\"production\"", "\"a\u{a0}b\" x # “c”")]), "f").unwrap_err();
     assert!(!error.to_string().contains("U+"), "{error}");
 }
+
+#[test]
+fn clone_rate_is_in_the_range_of_pg_basebackup() {
+    for (rate, is_valid) in [("31kB", false), ("32kB", true), ("1GB", true), ("1025MB", false)] {
+        assert_eq!(with(&format!("[cluster.options]\nclone_rate = '{rate}'")).is_ok(), is_valid, "{rate}");
+    }
+}

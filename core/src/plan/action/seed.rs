@@ -31,6 +31,7 @@ pub(in crate::plan) fn clone_seed(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
         system_identifier: draft.server.system_identifier,
         upstream_data_dir: draft.upstream_node_of(node).data_dir,
         neighbor: draft.neighbor(node).filter(|_| node.borrow.is_none()),
+        max_rate: draft.cluster.options.clone_rate,
         ..CloneNode::default()
     }))
 }

@@ -98,6 +98,7 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
         sh(&conninfo(&draft.upstream_of(node), None, "")),
         draft.physical_slot(node),
     );
+    command.extend(draft.cluster.options.clone_rate.map(|rate| format!(" -r {}k", rate >> 10)));
     for map in draft.cloned_tablespaces(node) {
         command.push_str(&format!(" -T {}", sh(&format!("{}={}", map.from, map.to))));
     }

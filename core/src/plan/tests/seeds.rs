@@ -80,3 +80,22 @@ fn actions_name_patroni_only_from_the_handover_on() {
     let leader = plan.traffic_topology().unwrap().cluster.new_leader.unwrap().node.unwrap();
     assert_eq!(leader.patroni.unwrap().scope, "ledger18");
 }
+
+#[test]
+fn standbys_take_turns_at_the_seed_with_a_limited_rate() {
+    let mut case = case(2, 9, 0);
+    case.cluster.options.clone_rate = Some(100 << 20);
+    let plan = plan(&case);
+    for n in 1..9 {
+        let before = ancestors(&plan, &format!("seed.create_physical_slot/new-{n}"));
+        let clones = before.iter().filter(|id| id.starts_with("seed.clone_node/"));
+        assert_eq!(clones.count(), 1 + (n - 1) / 2, "{n}");
+    }
+    for (index, step) in plan.steps.iter().enumerate() {
+        assert!(plan.steps[index..].iter().all(|later| !step.after.contains(&later.id)), "{}", step.id);
+        if let Some(Kind::CloneNode(clone)) = &step.action.kind {
+            assert_eq!(clone.max_rate, Some(100 << 20));
+            assert!(step.commands.concat().contains(" -r 102400k"), "{}", step.id);
+        }
+    }
+}

@@ -47,7 +47,13 @@ const OMITTED: [&str; 9] = [
 /// The most bytes between two checks of the rate limit.
 const CHUNK_BYTES: u64 = 8 << 20;
 
-pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Origin) -> Result<()> {
+pub(super) async fn copy(
+    cx: &Context,
+    neighbor: &Node,
+    node: &Node,
+    origin: &Origin,
+    max_rate: Option<u64>,
+) -> Result<()> {
     let context = || format!("could not copy node {} to \"{}\"", neighbor.name, node.data_dir);
     let (from, to) = (cx.confine(&neighbor.data_dir)?, Path::new(&node.data_dir));
     // The slot and the backup end with the session.
@@ -60,7 +66,7 @@ pub(super) async fn copy(cx: &Context, neighbor: &Node, node: &Node, origin: &Or
     let start = format!("SELECT {start}::text AS lsn, pg_size_bytes(current_setting('wal_segment_size'))");
     let started = session.query_one(&start, &[]).await.with_context(context)?;
     let total = origin.bytes + origin.tablespaces.iter().map(|space| space.bytes).sum::<u64>();
-    let meter = &Meter::new(Amount::default(), 0);
+    let meter = &Meter::new(Amount::default(), max_rate.unwrap_or(0));
     let mode = from.metadata().with_context(context)?.permissions().mode();
     let mut copier = Copier { cx, mode, meter: Some(meter), total, done: 0, shared: 0 };
     tokio::select! {

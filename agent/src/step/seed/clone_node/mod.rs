@@ -110,6 +110,7 @@ impl CloneNodeStep {
             .args(["--checkpoint=fast", "--wal-method=stream", "--no-password"])
             .args(PgVersion(node.major).has(Feature::BackupManifests).then_some("--no-manifest"))
             .args(["--progress", "--verbose", "--slot", &self.0.slot])
+            .args(self.0.max_rate.map(|rate| format!("--max-rate={}k", rate >> 10)))
             .args(moved.map(|space| progress::mapping(&space.from, &space.to))))
     }
 
@@ -129,7 +130,7 @@ impl CloneNodeStep {
             standby::catch_up_with(cx, neighbor, self.upstream()?).await?;
             config_copy::put_if_outside(neighbor, &self.0.slot).await?;
             let copied = tokio::select! {
-                copied = local::copy(cx, neighbor, self.node()?, origin) => copied,
+                copied = local::copy(cx, neighbor, self.node()?, origin, self.0.max_rate) => copied,
                 error = crate::replication::wal_guard::until_release(cx.guard.as_ref(), neighbor) => Err(error),
             };
             return copied.and(config_copy::remove(neighbor, Some(&self.0.slot)));
