@@ -35,6 +35,7 @@ mod confirm_lockout;
 mod counters;
 mod globals;
 pub mod handover;
+mod lag_limit;
 mod leadership;
 pub(crate) mod left_ddl;
 mod local_writes;

@@ -27,6 +27,7 @@ use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
 use super::handover;
+use super::lag_limit::LagLimit;
 use super::left_ddl::LeftDdl;
 use super::sequences::Writer;
 use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
@@ -397,9 +398,10 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     target.writers = try_join_all(writers).await?;
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
+    let mut lag_limit = LagLimit::new(request.max_lag_bytes, request.max_lag_ms);
     // Twice, because the source continues while a large deficit is made up.
     for _ in 0..2 {
-        let source = wait_for_lag(&mut target, request.max_lag_bytes, request.wait_ms).await?;
+        let source = wait_for_lag(&mut target, &mut lag_limit, request.wait_ms).await?;
         let Some(source) = source.counters else { break };
         let limit = Wait::of(Duration::from_millis(request.wait_ms));
         target.counters = Some(counters::put_ahead(&target, source, limit).await?);
@@ -554,12 +556,14 @@ pub(super) struct Confirmed {
     pub counters: Option<Counters>,
 }
 
-async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result<Confirmed> {
+async fn wait_for_lag(target: &mut Target, limit: &mut LagLimit, wait_ms: u64) -> Result<Confirmed> {
     let wait = Wait::of(Duration::from_millis(wait_ms));
     let (has_streams, mut first) = (subscriptions::has_streams(target.sessions.any()?).await?, None);
     loop {
+        let requested = Instant::now();
         // Without a nudge, an idle source sends nothing that could be confirmed.
         let at = confirmed(target, true).await?;
+        let max_lag = limit.update(requested, Instant::now(), at.current);
         let lag = at.current.since(at.lowest);
         // Streams stop at DDL until they are folded, which must not happen while clients wait.
         let may_be_stopped = has_streams && at.lowest < *first.get_or_insert(at.current);
@@ -581,7 +585,7 @@ async fn wait_for_lag(target: &mut Target, max_lag: u64, wait_ms: u64) -> Result
                 count(max_lag, "byte", "bytes"),
                 if may_be_stopped { " Its streams may be waiting to be folded." } else { "" }
             ))
-            .with_hint("Retry the switchover when the node has caught up."));
+            .with_hint("Retry the switchover when the node has caught up, or raise max_lag_bytes."));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The part of `fleet apply` that adds poolers and balancers to an operation, or removes them.
+//! The part of `fleet apply` that adds poolers and balancers to an operation, removes them, or changes its lag limits.
 
 use std::time::Duration;
 
 use pgleap_common::tls::Peer;
-use pgleap_core::fleet::{ClusterSpec, FleetSpec};
+use pgleap_core::fleet::{ClusterSpec, FleetSpec, TrafficSpec};
 use pgleap_core::plan::OnHost;
 use pgleap_core::state::{Command, Operation, RouteChange, Status as Lifecycle};
 use pgleap_proto::{Code, Diagnostic};
@@ -17,7 +17,7 @@ use crate::driver::greet;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `None` unless the operation is ready, and its cluster differs only in which poolers and balancers it has.
+/// `None` unless the operation is ready, and its cluster differs only in its lag limits and in which poolers and balancers it has.
 pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpec) -> Option<RouteChange> {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
     let (old, new) = (before.cluster(&plan.cluster)?, after.cluster(&plan.cluster)?);
@@ -25,6 +25,7 @@ pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpe
         poolers: Vec::new(),
         balancers: Vec::new(),
         services: Vec::new(),
+        traffic: TrafficSpec { lag: new.traffic.lag, ..cluster.traffic.clone() },
         ..cluster.clone()
     };
     let steps = plan.routes(new, writer);
@@ -32,8 +33,14 @@ pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpe
         .routes(old, writer)
         .iter()
         .any(|old| plan.step(&old.id).is_some() && steps.iter().any(|new| new.id == old.id && new != old));
-    (operation.status == Lifecycle::Ready && rest(old) == rest(new) && !is_edited)
-        .then(|| RouteChange { steps, shared_hosts: after.shared_hosts(new) })
+    // A plan keeps the defaults of the release that built it until the operator changes a limit.
+    let follows_file = old.traffic.lag != new.traffic.lag || operation.traffic.has_changed_limits;
+    let lag_limits = Some(new.traffic.lag).filter(|limits| follows_file && *limits != plan.traffic.lag);
+    (operation.status == Lifecycle::Ready && rest(old) == rest(new) && !is_edited).then(|| RouteChange {
+        steps,
+        shared_hosts: after.shared_hosts(new),
+        lag_limits,
+    })
 }
 
 impl Api {
@@ -55,7 +62,11 @@ impl Api {
             change.steps.iter().filter(|step| operation.plan.step(&step.id).is_none()).cloned(),
         );
         let number = operation.plan.steps.iter().filter(|step| step.is_route()).count();
-        if added.is_empty() && number == change.steps.len() && operation.traffic.routes.is_empty() {
+        if added.is_empty()
+            && number == change.steps.len()
+            && operation.traffic.routes.is_empty()
+            && change.lag_limits.is_none()
+        {
             return Ok(());
         }
         for step in &added {

@@ -42,7 +42,8 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, monitored: Durati
         nodes: nodes(&topology, now, settled),
         comparisons: comparisons(now),
         earlier: operation.traffic.earlier.iter().map(|known| last(known)).collect(),
-        max_lag_bytes: operation.plan.traffic.max_lag_bytes,
+        max_lag_bytes: operation.plan.traffic.lag.max_lag_bytes,
+        max_lag_ms: operation.plan.traffic.lag.max_lag_ms.unwrap_or(0),
     })
 }
 

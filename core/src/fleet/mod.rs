@@ -38,7 +38,7 @@ pub use spec::{
 };
 pub use stages::stages;
 pub use suggest::nearest;
-pub use traffic::{BalancerSpec, PoolerKind, PoolerSpec, ServiceSpec, TrafficSpec};
+pub use traffic::{BalancerSpec, LagLimits, PoolerKind, PoolerSpec, ServiceSpec, TrafficSpec};
 pub use waiver::WaiverSpec;
 
 /// Parses and validates the active fleet file. `source` is its name in messages.

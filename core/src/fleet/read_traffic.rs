@@ -3,7 +3,7 @@
 use super::read::{agent_of, small};
 use super::section::Section;
 use super::spec::{HostSpec, OldSpec};
-use super::traffic::{BalancerSpec, PoolerKind, PoolerSpec, ServiceSpec, TrafficSpec};
+use super::traffic::{BalancerSpec, LagLimits, PoolerKind, PoolerSpec, ServiceSpec, TrafficSpec};
 
 /// PgBouncer's own default.
 const PGBOUNCER_PORT: u16 = 6432;
@@ -135,14 +135,25 @@ pub(super) fn traffic(mut section: Section<'_, '_>) -> TrafficSpec {
             .unwrap_or(defaults.terminate_blockers_ms),
         refuse_session_pools: !matches!(session_pools, Some("wait" | "reconnect")),
         close_session_pools: session_pools == Some("reconnect"),
-        max_lag_bytes: section.optional_size("max_lag_bytes", 1).unwrap_or(defaults.max_lag_bytes),
-        read_max_lag_bytes: section
-            .optional_size("read_max_lag_bytes", 0)
-            .unwrap_or(defaults.read_max_lag_bytes),
-        read_max_age_ms: section
-            .optional_duration_or_none_ms("read_max_age", "5s")
-            .unwrap_or(defaults.read_max_age_ms),
+        lag: lag_limits(&mut section, defaults.lag),
     };
     section.finish();
     traffic
+}
+
+/// The default of `read_max_lag_bytes` where no age limits reads.
+const READ_LAG_WITHOUT_AGE: u64 = 64 << 20;
+
+fn lag_limits(section: &mut Section<'_, '_>, defaults: LagLimits) -> LagLimits {
+    let bytes = section.optional_size("max_lag_bytes", 1);
+    let read_bytes = section.optional_size("read_max_lag_bytes", 0);
+    let age_ms =
+        section.optional_duration_or_none_ms("read_max_age", "5s").unwrap_or(defaults.read_max_age_ms);
+    let default_read_bytes = if age_ms == 0 { READ_LAG_WITHOUT_AGE } else { defaults.read_max_lag_bytes };
+    LagLimits {
+        max_lag_bytes: bytes.unwrap_or(defaults.max_lag_bytes),
+        max_lag_ms: defaults.max_lag_ms.filter(|_| bytes.is_none()),
+        read_max_lag_bytes: read_bytes.unwrap_or(default_read_bytes),
+        read_max_age_ms: age_ms,
+    }
 }

@@ -127,12 +127,34 @@ pub struct TrafficSpec {
     /// Close the connections of clients in session mode when they would have to wait. They reconnect.
     #[serde(default)]
     pub close_session_pools: bool,
+    /// The limits for the replication lag.
+    #[serde(flatten)]
+    pub lag: LagLimits,
+}
+
+/// How far nodes may be behind the primary that accepts writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LagLimits {
     /// How far the target may lag before a switchover, in bytes of WAL.
     pub max_lag_bytes: u64,
+    /// It may lag further if that WAL was written within so many milliseconds. `None` if the operator has chosen the bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_lag_ms: Option<u64>,
     /// How far a node may lag and still serve reads, in bytes of WAL. 0: any lag.
     pub read_max_lag_bytes: u64,
     /// How old a node's data may be for it to serve reads, in milliseconds. 0: any age.
     pub read_max_age_ms: u64,
+}
+
+impl std::fmt::Display for LagLimits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let or_time = self.max_lag_ms.map(|ms| format!(" or {ms} ms")).unwrap_or_default();
+        write!(
+            f,
+            "max_lag_bytes {}{or_time}, read_max_lag_bytes {}, read_max_age {} ms",
+            self.max_lag_bytes, self.read_max_lag_bytes, self.read_max_age_ms
+        )
+    }
 }
 
 impl Default for PoolerKind {
@@ -150,9 +172,12 @@ impl Default for TrafficSpec {
             terminate_blockers_ms: 0,
             refuse_session_pools: true,
             close_session_pools: false,
-            max_lag_bytes: 16 << 20,
-            read_max_lag_bytes: 64 << 20,
-            read_max_age_ms: 5_000,
+            lag: LagLimits {
+                max_lag_bytes: 16 << 20,
+                max_lag_ms: Some(1_000),
+                read_max_lag_bytes: 0,
+                read_max_age_ms: 5_000,
+            },
         }
     }
 }

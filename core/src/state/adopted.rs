@@ -76,7 +76,8 @@ impl Operation {
         let is_touched = || self.steps.get(&step.id).is_some_and(|record| record.touched_at.is_some());
         self.has_adopted()
             || self.traffic.adopted.is_some() && is_touched()
-            || self.traffic.databases.has_changed && self.may_be_late(step)
+            || (self.traffic.databases.has_changed || self.traffic.has_changed_limits)
+                && self.may_be_late(step)
     }
 }
 
@@ -91,6 +92,7 @@ pub(super) fn adopted(
     let is_stale = |(side, now)| now < operation.timeline(side).max(operation.may_fail_over(side).into());
     if writer != operation.traffic.writer
         || plan.databases() != operation.plan.databases()
+        || operation.has_newer_limits(plan)
         || readiness.unwrap_or(Readiness::Reached) != operation.readiness()
         || timelines == sides.map(|side| operation.timeline(side))
         || sides.into_iter().zip(timelines).any(is_stale)

@@ -204,7 +204,8 @@ impl State {
                 )
             }
             Command::ChangeRoutes { operation, change } => {
-                of("routes", operation, format!("{} poolers and balancers", change.steps.len()))
+                let limits = change.lag_limits.map(|limits| format!("; {limits}")).unwrap_or_default();
+                of("routes", operation, format!("{} poolers and balancers{limits}", change.steps.len()))
             }
             Command::ConvertMember { operation, node } => of("convert", operation, node.clone()),
             Command::Queue { operations, rollout, .. } => {

@@ -236,7 +236,7 @@ pub enum Command {
         /// The events, the oldest first.
         events: Vec<pgleap_proto::agent::AgentEvent>,
     },
-    /// Adds poolers and balancers, and removes others.
+    /// Adds poolers and balancers, removes others, and changes the lag limits.
     ChangeRoutes {
         /// The operation.
         operation: String,
@@ -459,6 +459,7 @@ impl Command {
             {
                 15
             }
+            Command::ChangeRoutes { change, .. } if change.lag_limits.is_some() => 17,
             Command::AgentActed { .. } => 16,
             Command::ChangeRoutes { change, .. } if change.has_balancer_on_new() => 15,
             Command::StartOperation { plan, .. }

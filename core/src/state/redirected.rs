@@ -28,11 +28,12 @@ fn must_run_again(step: &PlannedStep) -> bool {
 
 impl Operation {
     /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
-    /// have to learn the new primary or databases. The host of such a node may be the one whose loss caused the failover.
+    /// have to learn the new primary, databases or lag limits. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
         let has_changed = self.has_adopted()
             || self.traffic.adopted.is_some()
             || self.traffic.databases.has_changed
+            || self.traffic.has_changed_limits
             || self.plan.steps.iter().any(|step| step.conversion().is_some() && self.is_done(step));
         let follows = matches!(&step.action.kind, Some(Kind::KeepTraffic(keep)) if !keep.leader && (has_changed || keep.side == Side::Old.message()));
         let again = |record: &StepRecord| match record.state {
@@ -63,6 +64,7 @@ pub(super) fn redirected(
     let is_same = known.cluster == plan.cluster
         && known.tag == plan.tag
         && known.databases() == plan.databases()
+        && !operation.has_newer_limits(plan)
         && known.steps.len() == plan.steps.len()
         && known.steps.iter().zip(&plan.steps).all(same);
     if !is_same {

@@ -104,7 +104,8 @@ impl Rejection {
             )
             .with_hint(format!(
                 "Leave the cluster unchanged in the fleet file, or run \"pgleap cancel {operation}\" first. \
-                 While it is ready for switchover, poolers and balancers can be added and removed."
+                 While it is ready for switchover, poolers and balancers can be added and removed, and the lag \
+                 limits can be changed."
             )),
             Rejection::ClusterBusy { cluster, operation } => Diagnostic::new(
                 Code::OperationExists,

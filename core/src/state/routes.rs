@@ -1,4 +1,5 @@
 //! Poolers and balancers join and leave an operation while it stays ready for switchover. One whose step fails leaves again.
+//! The lag limits change in the same way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Status, StepRecord, StepState};
 use super::transition::{EntryContext, note};
 use super::{Side, Verb};
-use crate::plan::PlannedStep;
+use crate::fleet::LagLimits;
+use crate::plan::{Plan, PlannedStep};
 
 /// What `fleet apply` changes in an operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -19,6 +21,9 @@ pub struct RouteChange {
     pub steps: Vec<PlannedStep>,
     /// Their hosts that other clusters use too.
     pub shared_hosts: BTreeSet<String>,
+    /// `None`: they stay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_limits: Option<LagLimits>,
 }
 
 impl RouteChange {
@@ -71,7 +76,35 @@ pub(super) fn change(operation: &mut Operation, change: &RouteChange) -> Result<
         plan.steps.insert(retire.unwrap_or(plan.steps.len()), step.clone());
     }
     plan.shared_hosts.extend(change.shared_hosts.iter().cloned());
+    if let Some(limits) = change.lag_limits {
+        set_lag_limits(operation, limits);
+    }
     Ok(())
+}
+
+/// Only standbys are checked against the limits for reads. A primary gets them with the failover that demotes it.
+fn set_lag_limits(operation: &mut Operation, limits: LagLimits) {
+    operation.traffic.has_changed_limits = true;
+    let plan = Arc::make_mut(&mut operation.plan);
+    plan.traffic.lag = limits;
+    for step in &mut plan.steps {
+        let Some(Kind::KeepTraffic(keep)) = &mut step.action.kind else { continue };
+        keep.max_lag_bytes = limits.read_max_lag_bytes;
+        keep.max_lag_ms = limits.read_max_age_ms;
+        if !keep.leader
+            && !operation.abandoned.contains(&step.host)
+            && let Some(record) = operation.steps.get_mut(&step.id)
+        {
+            record.state = StepState::Pending;
+        }
+    }
+}
+
+impl Operation {
+    /// Whether `plan` was derived from the operation's plan before its lag limits changed.
+    pub(super) fn has_newer_limits(&self, plan: &Plan) -> bool {
+        self.traffic.has_changed_limits && self.plan.traffic.lag != plan.traffic.lag
+    }
 }
 
 /// Continues with the steps that have ended. A failed undo does not keep a pooler in the way of a rollback.

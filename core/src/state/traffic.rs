@@ -49,6 +49,9 @@ pub struct Traffic {
     /// The steps of the poolers and balancers that are joining or leaving it.
     #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub routes: std::collections::BTreeMap<String, super::Verb>,
+    /// Whether the lag limits have changed since the start.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_changed_limits: bool,
 }
 
 /// Whether an operation has ever been ready for switchover. That decides how it continues after a failover.

@@ -109,7 +109,8 @@ impl Attempt<'_> {
             cluster: Some(self.topology.cluster.clone()),
             side: self.switchover.to.message(),
             sequences: source.sequences,
-            max_lag_bytes: self.operation.plan.traffic.max_lag_bytes,
+            max_lag_bytes: self.operation.plan.traffic.lag.max_lag_bytes,
+            max_lag_ms: self.operation.plan.traffic.lag.max_lag_ms.unwrap_or(0),
             wait_ms: millis(LAG_TIMEOUT),
             ignore_quorum: is_accepted(NO_QUORUM),
             require_synchronous: source.synchronous && !is_accepted(NO_SYNCHRONOUS_STANDBY),
@@ -255,7 +256,7 @@ impl Attempt<'_> {
             Err(_) => return failure,
         };
         let behind =
-            u64::try_from(lag).ok().is_none_or(|lag| lag > self.operation.plan.traffic.max_lag_bytes);
+            u64::try_from(lag).ok().is_none_or(|lag| lag > self.operation.plan.traffic.lag.max_lag_bytes);
         Failure { again: behind || failure.again, ..failure }
     }
 

@@ -145,7 +145,7 @@ impl Axis<'_> {
             .operation
             .as_ref()
             .filter(|_| first == Series::LagBytes)
-            .map(|one| one.plan.traffic.max_lag_bytes as f64);
+            .map(|one| one.plan.traffic.lag.max_lag_bytes as f64);
         let highest = chart.lines.iter().flat_map(|(series, _)| series.of(&points)).reduce(f64::max);
         let ticks = chart.unit.ticks(highest.unwrap_or(0.0).max(chart.min_scale));
         let scale = ticks.last().map_or(chart.min_scale, |(value, _)| *value);

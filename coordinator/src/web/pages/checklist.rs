@@ -74,9 +74,13 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
         .subscriber()
         .filter(|node| node.lag_ms >= 0)
         .map(|node| format!(" and {}", seconds(node.lag_ms as f64 / 1000.0)));
+    let or_time = match traffic.max_lag_ms {
+        0 => String::new(),
+        ms => format!(", or the WAL of {}", seconds(ms as f64 / 1000.0)),
+    };
     let lag = |lag| {
         format!(
-            "Lag is {}{}; the limit is {}.",
+            "Lag is {}{}; the limit is {}{or_time}.",
             bytes(lag),
             delay.unwrap_or_default(),
             bytes(traffic.max_lag_bytes)

@@ -14,6 +14,8 @@ use crate::web::sentences::capitalized;
 
 /// A subscriber that is further behind is shown as lagging, however little has been written.
 const MAX_LAG_MS: i64 = 10_000;
+/// What the intervals of heartbeats and samples add to the lag of an idle database.
+const MEASURING_DELAY_MS: i64 = 2_000;
 
 /// How replication between the two clusters is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +35,10 @@ impl Health {
             status.problems.iter().filter(|one| one.needs_attention).map(|one| one.kind.as_str()),
         );
         let limit = status.traffic.as_ref().map_or(u64::MAX, |traffic| traffic.max_lag_bytes);
-        let lags = status.lag_bytes() > Some(limit)
+        let is_recent = status.traffic.as_ref().zip(status.subscriber()).is_some_and(|(traffic, node)| {
+            traffic.max_lag_ms > 0 && node.lag_ms - MEASURING_DELAY_MS <= traffic.max_lag_ms.cast_signed()
+        });
+        let lags = status.lag_bytes() > Some(limit) && !is_recent
             || status.subscriber().is_some_and(|node| node.lag_ms > MAX_LAG_MS);
         if status.is(Stopped)
             || status.needs_attention && kinds.is_empty()

@@ -90,7 +90,7 @@ fn healthy() -> Cluster {
         writer: "old".into(),
         switchovers: 2,
         nodes: nodes.collect(),
-        max_lag_bytes: operation.plan.traffic.max_lag_bytes,
+        max_lag_bytes: operation.plan.traffic.lag.max_lag_bytes,
         ..Default::default()
     };
     let parts = [

@@ -31,7 +31,7 @@ fn durations() {
 fn sizes() {
     let lag = |value: &str| {
         with(&format!("[cluster.traffic]\nmax_lag_bytes = {value}"))
-            .map(|spec| spec.clusters[0].traffic.max_lag_bytes)
+            .map(|spec| spec.clusters[0].traffic.lag.max_lag_bytes)
     };
     for value in ["1048576", "1_048_576", "0x100000", "\"1MB\"", "\"1024 kB\"", "\"1MiB\""] {
         assert_eq!(lag(value), Ok(1 << 20), "{value}");
@@ -118,4 +118,15 @@ fn clone_rate_is_in_the_range_of_pg_basebackup() {
     for (rate, is_valid) in [("31kB", false), ("32kB", true), ("1GB", true), ("1025MB", false)] {
         assert_eq!(with(&format!("[cluster.options]\nclone_rate = '{rate}'")).is_ok(), is_valid, "{rate}");
     }
+}
+
+#[test]
+fn lag_is_limited_by_time_unless_the_operator_has_chosen_bytes() {
+    let limits = |line: &str| {
+        let lag = with(&format!("[cluster.traffic]\n{line}")).unwrap().clusters[0].traffic.lag;
+        (lag.max_lag_ms, lag.read_max_lag_bytes)
+    };
+    assert_eq!(limits(""), (Some(1_000), 0));
+    assert_eq!(limits("max_lag_bytes = '16MB'\nread_max_lag_bytes = '1MB'"), (None, 1 << 20));
+    assert_eq!(limits("read_max_age = '0s'"), (Some(1_000), 64 << 20));
 }

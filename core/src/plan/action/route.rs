@@ -61,8 +61,8 @@ fn keep_traffic(draft: &Draft<'_>, node: Node, side: Side, leader: bool) -> Keep
         side: side.message(),
         leader,
         cluster: Some(draft.traffic_cluster()),
-        max_lag_bytes: draft.cluster.traffic.read_max_lag_bytes,
-        max_lag_ms: draft.cluster.traffic.read_max_age_ms,
+        max_lag_bytes: draft.cluster.traffic.lag.read_max_lag_bytes,
+        max_lag_ms: draft.cluster.traffic.lag.read_max_age_ms,
     }
 }
 

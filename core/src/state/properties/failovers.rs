@@ -219,3 +219,30 @@ fn finish_does_not_wait_for_the_steps_if_the_new_cluster_accepts_writes() {
         assert_eq!(gate.operation().status, Status::Finished);
     }
 }
+
+#[test]
+fn changed_lag_limits_reach_the_standbys_and_survive_a_failover() {
+    let mut gate = ready(Side::New);
+    let stale = failover(&gate, "new-1", 2);
+    let plan = gate.operation().plan.clone();
+    let limits = crate::fleet::LagLimits { read_max_age_ms: 7, ..plan.traffic.lag };
+    let steps = plan.steps.iter().filter(|step| step.is_route()).cloned().collect();
+    let change =
+        crate::state::RouteChange { steps, shared_hosts: Default::default(), lag_limits: Some(limits) };
+    let command = Command::ChangeRoutes { operation: "c-1".into(), change: Box::new(change) };
+    assert_eq!(command.version(), 17);
+    gate.apply(5, command).unwrap();
+    let mut next = next_steps(&gate);
+    next.sort();
+    assert_eq!(next, ["new-1", "old-1", "old-2"].map(|node| format!("route.keep_traffic/{node}")));
+    // A standby that is down does not delay a rollback.
+    Gate(gate.0.clone()).begin(5, Side::Old);
+    assert_rejected(&mut gate, stale);
+    gate.apply(5, failover(&gate, "new-1", 2)).unwrap();
+    assert_eq!(gate.operation().plan.traffic.lag, limits);
+    for step in &gate.operation().plan.steps {
+        if let Some(pgleap_proto::step::action::Kind::KeepTraffic(keep)) = &step.action.kind {
+            assert_eq!(keep.max_lag_ms, 7, "{}", step.id);
+        }
+    }
+}
