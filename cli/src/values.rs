@@ -46,8 +46,8 @@ fn whole_units(text: &str, unit: Duration, unit_name: &str) -> Result<u32, Strin
 /// The time limit for prewarming, in seconds.
 pub(super) fn prewarm(text: &str) -> Result<u32, String> {
     match pgleap_common::units::parse_duration(text).map(|limit| limit.as_secs_f64().ceil() as u32) {
-        Ok(seconds @ ..=300) => Ok(seconds),
-        _ => Err("expected a duration from 0s to 5min".to_owned()),
+        Ok(seconds @ ..=pgleap_proto::bounds::MAX_PREWARM_SECONDS) => Ok(seconds),
+        _ => Err("expected a duration from 0s to 6h".to_owned()),
     }
 }
 

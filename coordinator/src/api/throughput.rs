@@ -6,6 +6,7 @@ use futures::future::join_all;
 use pgleap_core::plan::{OnHost, Phase, Side, TrafficTopology};
 use pgleap_core::state::Operation;
 use pgleap_proto::Diagnostic;
+use pgleap_proto::bounds::MAX_PREWARM_SECONDS;
 use pgleap_proto::fleet::{ThrottleReply, ThrottleRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
@@ -20,8 +21,6 @@ use crate::explain::explain_status;
 use crate::raft::audit::Authorized;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Leaves the rest of a request its share of [`pgleap_proto::bounds::OPERATOR_REQUEST`].
-const MAX_PREWARM_SECONDS: u32 = 300;
 
 impl Api {
     pub(super) async fn limit_copy(
@@ -143,7 +142,7 @@ impl Api {
                 std::iter::once((target, analyzed)).chain(pages).filter_map(note).collect()
             }
             Err(_) => vec![format!(
-                "the {to} cluster may be slow at first, because prewarming it took more than {seconds} s"
+                "the {to} cluster may be slow at first, because prewarming it took more than {seconds} s; --prewarm sets that limit"
             )],
         }
     }

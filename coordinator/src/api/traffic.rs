@@ -99,6 +99,10 @@ impl Api {
         {
             // Without the boxes, a debug build overflows its stack.
             let check = async || {
+                // The operation may change during a long prewarming.
+                let state = self.raft.read().await.map_err(refused)?.state;
+                let found = find(&state, &found.id)?;
+                let topology = found.plan.traffic_topology().unwrap_or_else(|| topology.clone());
                 let blockers = Box::pin(self.blockers(found, &topology, Source::Agents(&accept))).await;
                 refusal(&found.plan.cluster, to, &blockers, &accept)
                     .map_or_else(|| Ok(Instant::now()), |error| Err(precondition(error)))

@@ -1,6 +1,7 @@
 //! `pgleap serve`: runs one coordinator, alone or as a member of a group. Opens its data directory and its
 //! listening socket, and closes them in order at the end.
 
+mod deadline;
 mod metrics;
 
 use std::net::SocketAddr;
@@ -305,7 +306,7 @@ impl Coordinator {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let router = bounds::server()
-            .timeout(bounds::OPERATOR_REQUEST)
+            .layer(tower::layer::layer_fn(deadline::Deadline))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_service(InterceptedService::new(service, leader_only.clone()))
