@@ -23,6 +23,7 @@ pub(super) fn facts(config: &AgentConfig, path: &str) -> DirectoryFacts {
         writable: existing.is_dir() && eaccess(&existing, AccessFlags::W_OK | AccessFlags::X_OK).is_ok(),
         device: std::fs::metadata(&existing).map(|m| m.dev()).unwrap_or(0),
         free_bytes: space.as_ref().map_or(0, |r| r.blocks_available().saturating_mul(r.fragment_size())),
+        total_bytes: space.as_ref().map_or(0, |r| r.blocks().saturating_mul(r.fragment_size())),
         free_inodes: space.as_ref().map_or(0, |r| r.files_available()),
         allowed: config.allows(directory),
         hanging: String::new(),

@@ -156,6 +156,8 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     let mut places = vec![node.data_dir.clone(), node.bin_dir.clone(), node.socket_dir.clone()];
     places.extend(node.tablespaces.iter().map(|space| space.to.clone()));
     places.extend((!node.wal_dir.is_empty()).then(|| node.wal_dir.clone()));
+    let pg_wal = query.measure_writes.then(|| format!("{}/pg_wal", node.data_dir));
+    places.extend(pg_wal.clone());
     if let Some(hanging) = mounts::hanging(places).await {
         let data_dir =
             DirectoryFacts { path: node.data_dir.clone(), hanging: hanging.clone(), ..Default::default() };
@@ -174,6 +176,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         tablespace_dirs: node.tablespaces.iter().map(|t| directory::facts(config, &t.to)).collect(),
         config_dir: config_dir(config, node),
         wal_dir: (!node.wal_dir.is_empty()).then(|| directory::wal_facts(config, &node.wal_dir)),
+        pg_wal: pg_wal.map(|path| directory::facts(config, &path)),
         linked_wal: Path::new(&node.data_dir)
             .join("pg_wal")
             .read_link()

@@ -234,7 +234,8 @@ mod tests {
         findings
             .filter(|f| {
                 f.severity() != Severity::Ok
-                    && !["failover-slots", "minor-faults", "restrictions"].contains(&f.check.as_str())
+                    && !["failover-slots", "forecast", "minor-faults", "restrictions"]
+                        .contains(&f.check.as_str())
             })
             .collect()
     }

@@ -5,6 +5,7 @@
 mod checks;
 mod describe;
 mod direct_clients;
+mod estimate;
 mod evaluate;
 mod facts;
 mod known_bugs;

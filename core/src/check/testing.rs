@@ -92,6 +92,7 @@ fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
         writable: true,
         device: 7,
         free_bytes: 500 * GIB,
+        total_bytes: 1000 * GIB,
         free_inodes: 1_000_000,
         allowed: true,
         hanging: String::new(),
@@ -193,6 +194,7 @@ fn server(cluster: &ClusterSpec, node: &Node) -> ServerFacts {
         upstream_port: upstream.1,
         standbys: if is_leader { others.map(standby).collect() } else { Vec::new() },
         size_bytes: 100 * GIB,
+        write_rate: is_leader.then(Default::default),
         ..ServerFacts::default()
     }
 }

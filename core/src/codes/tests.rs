@@ -129,7 +129,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 25] = [
+const INFORMATIONAL_CHECKS: [&str; 26] = [
     "apply-privileges",
     "archiving",
     "certificates",
@@ -140,6 +140,7 @@ const INFORMATIONAL_CHECKS: [&str; 25] = [
     "direct-clients",
     "event-triggers",
     "failover-slots",
+    "forecast",
     "large-objects",
     "latest-minor",
     "materialized-views",

@@ -59,6 +59,14 @@ impl FreeSpace {
         }
     }
 
+    /// The amount on a file system of this size.
+    pub fn of(self, total_bytes: u64) -> u64 {
+        match self {
+            FreeSpace::Percent(percent) => total_bytes / 100 * u64::from(percent),
+            FreeSpace::Bytes(bytes) => bytes,
+        }
+    }
+
     /// Whether the limit is never passed.
     pub fn is_never(self) -> bool {
         matches!(self, FreeSpace::Percent(0) | FreeSpace::Bytes(0))

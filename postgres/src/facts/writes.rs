@@ -35,6 +35,7 @@ WHERE reason IS NOT NULL ORDER BY changes DESC";
 pub(super) struct Counters {
     at: Instant,
     lsn: Lsn,
+    xid: i64,
     rows: HashMap<u32, i64>,
 }
 
@@ -48,7 +49,9 @@ impl Counters {
             .iter()
             .map(|row| (row.get(0), row.get(1)))
             .collect();
-        Ok(Counters { at: Instant::now(), lsn: wal_position(session).await?, rows })
+        let xid = session.fetch_one("SELECT txid_snapshot_xmax(txid_current_snapshot())", &[]).await;
+        let xid = xid.with_context(|| "could not read the next transaction ID")?.get(0);
+        Ok(Counters { at: Instant::now(), xid, lsn: wal_position(session).await?, rows })
     }
 
     /// The rate since then. An idle server is not measured for long.
@@ -66,6 +69,7 @@ impl Counters {
         Ok(WriteRate {
             wal_bytes_per_second: per_second(now.lsn.since(self.lsn) as f64),
             rows_per_second: rows.collect(),
+            xids_per_second: Some(per_second((now.xid - self.xid) as f64)),
         })
     }
 }

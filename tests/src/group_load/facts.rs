@@ -51,6 +51,7 @@ fn node(cluster: &SwarmCluster, query: &NodeQuery) -> NodeFacts {
             writable: true,
             device: 7,
             free_bytes: 500 * GIB,
+            total_bytes: 1000 * GIB,
             free_inodes: 1_000_000,
             allowed: true,
             hanging: String::new(),

@@ -1,8 +1,7 @@
 //! The time, disk space and WAL that a logical copy needs.
 
-use pgleap_common::pg_version::{Feature, PgVersion};
-
 use super::{Check, Method, Problem, Verdict, View, bytes, number};
+use crate::check::estimate::LogicalCopy;
 
 pub(super) const CHECK: Check = Check {
     name: "copy-forecast",
@@ -13,35 +12,15 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-/// The assumed bytes a second of one job, including its index builds.
-const JOB_RATE: u64 = 20 << 20;
-
 fn run(view: &View<'_>) -> Verdict {
-    let (options, primary, server) =
-        (view.cluster.copy.as_ref()?, view.leader()?.facts?, view.leader_server()?);
-    let jobs = u64::from(view.cluster.jobs(view.host(&view.cluster.new_leader()?.host)?.cpus));
-    let rate = |jobs: u64| {
-        if options.max_rate == 0 { jobs * JOB_RATE } else { options.max_rate.min(jobs * JOB_RATE) }
-    };
-    let total: u64 = primary.copy.iter().map(|facts| facts.table_bytes).sum();
-    let largest = primary.copy.iter().map(|facts| facts.largest_table_bytes).max()?;
-    let ranges = if PgVersion(view.cluster.old.version).has(Feature::TidRangeScans) {
-        largest.div_ceil(options.range_size)
-    } else {
-        1
-    };
-    let of_largest = largest / rate(ranges.clamp(1, jobs));
-    let seconds = (total / rate(jobs)).max(of_largest).max(1);
-    let wal = server
-        .write_rate
-        .as_ref()?
-        .wal_bytes_per_second
-        .saturating_mul((options.wave_ms / 1000 + of_largest).min(seconds));
+    let (primary, server) = (view.leader()?.facts?, view.leader_server()?);
+    let LogicalCopy { total, rate, seconds, longest_wave } = LogicalCopy::of(view)?;
+    let wal = server.write_rate.as_ref()?.wal_bytes_per_second.saturating_mul(longest_wave);
     let subject = &format!("cluster {}", view.cluster.name);
     let message = format!(
         "copying {} at {}/s takes about {} min and {} on each new host; at the present write rate, the old primary retains up to {} of WAL",
         bytes(total),
-        bytes(rate(jobs)),
+        bytes(rate),
         seconds.div_ceil(60),
         bytes(server.size_bytes),
         bytes(wal)

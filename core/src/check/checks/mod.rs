@@ -33,6 +33,7 @@ mod failover_slots;
 mod fence;
 mod file_systems;
 mod files;
+mod forecast;
 mod generated_columns;
 mod install_user;
 mod large_objects;
@@ -173,6 +174,7 @@ pub static TABLE: &[Check] = &[
     collations::CHECK,
     conversion::CHECK,
     copy_forecast::CHECK,
+    forecast::CHECK,
 ];
 
 /// The value of a server's setting. Empty if the server does not have it.

@@ -4,6 +4,7 @@ use pgleap_common::statements::SPARE_SLOTS;
 use pgleap_common::units::bytes;
 
 use super::{Check, Method, Problem, Verdict, View, databases, few, in_databases, number};
+use crate::check::estimate::ONE_WORKER_ROWS;
 
 pub(super) const CHECK: Check = Check {
     name: "throughput",
@@ -14,9 +15,8 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-/// Rows a second from which the rate is worth a note, and from which one worker is likely to be bound by CPU.
+/// Rows a second from which the rate is worth a note.
 const NOTABLE_ROWS: u64 = 100;
-const ONE_WORKER_ROWS: u64 = 15_000;
 
 fn run(view: &View<'_>) -> Verdict {
     let slow = |subject, tables: &[String]| {
