@@ -54,6 +54,7 @@ mod kill_agents;
 mod kill_coordinator;
 mod kill_leader;
 mod ledger;
+mod limits;
 mod many_poolers;
 mod matrix;
 mod member_poolers;

@@ -116,7 +116,8 @@ fn characters_that_look_like_syntax_are_named() {
 #[test]
 fn clone_rate_is_in_the_range_of_pg_basebackup() {
     for (rate, is_valid) in [("31kB", false), ("32kB", true), ("1GB", true), ("1025MB", false)] {
-        assert_eq!(with(&format!("[cluster.options]\nclone_rate = '{rate}'")).is_ok(), is_valid, "{rate}");
+        let text = broken(&[(OPTIONS, &format!("{OPTIONS}\nclone_rate = '{rate}'"))]);
+        assert_eq!(parse(&text, "f").is_ok(), is_valid, "{rate}");
     }
 }
 

@@ -1,0 +1,75 @@
+//! The forecast, the limits of clones, and lag limits that change during an operation.
+
+use anyhow::{Context, Result, ensure};
+use pgleap_tests::failovers::TIMEOUT;
+use pgleap_tests::harness::eventually;
+use pgleap_tests::ledger;
+use pgleap_tests::scenario::Scenario;
+use pgleap_tests::switching::{self, Side};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// Waits until the check for reads on n2 has this status while the node is more than 64 MB behind.
+async fn lags_with_status(s: &Scenario, status: &str) -> Result<()> {
+    let port = s.fleet.health_port("n2").context("a port")?;
+    eventually(&format!("status {status} on n2"), TIMEOUT, async || {
+        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
+        stream.write_all(b"GET /replica HTTP/1.0\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        let (head, body) = response.split_once("\r\n\r\n").context("a body")?;
+        let lag = serde_json::from_str::<serde_json::Value>(body)?["lag_bytes"].as_u64();
+        Ok((head.split(' ').nth(1) == Some(status) && lag > Some(64 << 20)).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn apply_from_the_check_to_the_switchover() -> Result<()> {
+    let mut options = switching::options(&[("read_max_age", "'1h'")]);
+    options.fleet.new_nodes = ["n1", "n2", "n3"].map(String::from).into();
+    options.fleet.options.push(("clone_rate".into(), "'20MB'".into()));
+    options.fleet.options.push(("parallel_clones".into(), "1".into()));
+    let mut s = Scenario::begin(options).await?;
+    s.load(ledger::Options::light(20.0)).await?;
+    let (findings, _) = s.fleet.check(&["--quick"]).await?;
+    let forecast = findings.iter().find(|one| one.check == "forecast").context("a forecast")?;
+    println!("{}\n{}", forecast.message, forecast.cure);
+    let xids = forecast.cure.split(" transaction IDs").next().and_then(|text| text.rsplit(' ').next());
+    ensure!(xids.context("a rate")?.parse::<u64>()? > 0, "{forecast:?}");
+
+    let started = s.elapsed();
+    s.prepare_for_switchover().await?;
+    println!("ready after {:?}", s.elapsed() - started);
+    let events = s.fleet.events().await?;
+    let position = |step: &str, kind: &str| {
+        events.iter().position(|one| one.step == step && one.kind == kind).context("an event")
+    };
+    ensure!(position("seed.clone_node/n2", "done")? < position("seed.create_physical_slot/n3", "started")?);
+
+    // The standby needs a heartbeat of each database before it stops.
+    eventually("the lag of n2", TIMEOUT, async || {
+        let traffic =
+            s.fleet.status(&s.fleet.name).await?.and_then(|status| status.traffic).context("the traffic")?;
+        Ok(traffic.nodes.iter().find(|node| node.name == "n2" && node.lag_bytes >= 0).map(drop))
+    })
+    .await?;
+    s.fleet.new[1].value("postgres", "SELECT pg_wal_replay_pause()::text").await?;
+    for _ in 0..6 {
+        s.leader(Side::Old).value("postgres", "SELECT txid_current() || pg_switch_wal()::text").await?;
+        s.write_more(1).await?;
+    }
+    lags_with_status(&s, "200").await?;
+    s.fleet.file.traffic.push(("read_max_lag_bytes".into(), "'64MB'".into()));
+    s.fleet.apply().await?;
+    lags_with_status(&s, "503").await?;
+    s.fleet.file.traffic.pop();
+    s.fleet.apply().await?;
+    lags_with_status(&s, "200").await?;
+    s.fleet.new[1].value("postgres", "SELECT pg_wal_replay_resume()::text").await?;
+
+    s.switch().await?;
+    let records = s.stop_load().await?;
+    s.prove_both_sides(Side::New, &records).await?;
+    s.fleet.passed();
+    Ok(())
+}
