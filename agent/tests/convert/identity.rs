@@ -25,7 +25,7 @@ fn publish(node: &Node) -> Kind {
 
 /// Ways to a table without a usable replica identity, by an owner without any privilege. Each table has a
 /// column `a` and one row.
-const MADE: [(&str, &[&str]); 14] = [
+const MADE: [(&str, &[&str]); 15] = [
     ("plain", &["CREATE TABLE plain (a int)"]),
     ("copied", &["CREATE TABLE copied AS SELECT 1 AS a"]),
     ("selected", &["SELECT 1 AS a INTO selected"]),

@@ -11,7 +11,7 @@ use crate::driver::TrafficNow;
 
 /// Comes after the other problems, which may be the cause.
 pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &TrafficNow) {
-    if !operation.is_upgrading() || operation.status == Status::Switching {
+    if !(operation.is_upgrading() || operation.is_taking_ports()) || operation.status == Status::Switching {
         return;
     }
     status.tasks = now.tasks.to_vec();

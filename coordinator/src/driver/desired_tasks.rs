@@ -94,7 +94,9 @@ pub(super) fn desired_tasks(
     if operation.is_upgrading() && !guarded_nodes(operation).is_empty() {
         desired_tasks.jobs.push(TaskKind::Wal);
     }
-    if desired_tasks.jobs.iter().any(|job| matches!(job, TaskKind::Wal | TaskKind::Watch)) {
+    if operation.is_taking_ports()
+        || desired_tasks.jobs.iter().any(|job| matches!(job, TaskKind::Wal | TaskKind::Watch))
+    {
         desired_tasks.jobs.push(TaskKind::AgentTasks);
     }
     desired_tasks

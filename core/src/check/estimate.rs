@@ -75,7 +75,8 @@ impl Estimate {
         };
         let catch_up = drain(paused, load);
         let validation_rate = VALIDATION_RATE * u64::from(options.validate.parallel);
-        let validation = pass(validation_rate);
+        let validation =
+            pass(validation_rate) * f64::from(options.validate.sample_percent.unwrap_or(100)) / 100.0;
         let assumptions = format!(
             "{}/s for a clone, {}/s for replaying or decoding WAL, {ONE_WORKER_ROWS} rows a second for an apply worker, \
              {}/s for the validation, and the time without replication, which includes no reindexing",

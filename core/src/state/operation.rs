@@ -177,6 +177,11 @@ impl Operation {
         !matches!(self.status, Status::Cancelled | Status::Finished)
     }
 
+    /// Whether `finish --take-port` is in progress, or has stopped.
+    pub fn is_taking_ports(&self) -> bool {
+        self.is_active() && self.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port)
+    }
+
     /// Whether it accepts results of its steps: from its admission to its end, even while it is stopped.
     pub fn accepts_step_results(&self) -> bool {
         self.is_active() && self.status != Status::Queued

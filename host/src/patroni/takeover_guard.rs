@@ -11,7 +11,7 @@ use pgleap_common::patroni::{Status, document};
 use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_proto::step::TakePort;
-use pgleap_system::error::{Result, WithContext, required};
+use pgleap_system::error::{Result, StepError, WithContext, required};
 use pgleap_system::program::Program;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
@@ -41,7 +41,12 @@ impl Record for TakePort {
 
 /// Guards each node that has a record.
 pub fn start(host: &Scope) {
-    host.for_each::<TakePort>(|scope| scope.spawn(&table::TAKEOVER, Guard::new));
+    host.for_each::<TakePort>(|scope| {
+        // Separate tasks, because one that fails is repeated less often.
+        scope.spawn(&table::TAKEOVER, Guard::new);
+        scope.spawn(&table::TAKEOVER_PIN, |scope| PinGuard { scope, without_standby: Since::default() });
+        scope.repeat(&table::TAKEOVER_STANDBYS, report_missing_standby);
+    });
 }
 
 /// Since when a condition has held in every round.
@@ -91,38 +96,52 @@ fn is_election_safe(dynamic: &Value, scope: &str, others: &[Option<Status>]) -> 
             || pin::is_protected(dynamic) && running.len() + 1 >= others.len())
 }
 
+/// A member whose server runs.
+struct Running {
+    node: Node,
+    /// In either scope, it responds at the address of the old member.
+    address: Patroni,
+    members: Vec<Patroni>,
+    dynamic: Value,
+}
+
+impl Running {
+    async fn find(scope: &Scope) -> Result<Option<Running>> {
+        let Some(TakePort { node: Some(node), old: Some(old), old_members, .. }) = scope.load()? else {
+            return Ok(None);
+        };
+        if ctl::state(&node).await? == ServerState::Stopped {
+            return Ok(None);
+        }
+        let address = required(&old.patroni, "patroni")?.clone();
+        Ok(Some(Running { dynamic: cached(&node)?, node, address, members: old_members }))
+    }
+}
+
 struct Guard {
     scope: Scope,
     unconfirmed: Since,
-    without_standby: Since,
     without_leader: Since,
 }
 
 #[async_trait]
 impl Task for Guard {
     async fn round(&mut self) -> Result<()> {
-        let Some(TakePort { node: Some(node), old: Some(old), old_members, .. }) = self.scope.load()? else {
-            return Ok(());
-        };
-        let dynamic =
-            if ctl::state(&node).await? == ServerState::Stopped { Value::Null } else { cached(&node)? };
-        let config = self.scope.config.clone();
-        // In either scope, the member responds at the address of the old one.
-        let member = Daemon::of(&config, &node, required(&old.patroni, "patroni")?)?;
-        if dynamic[OWN_PAUSE] == true && dynamic["pause"] == true {
-            self.guard_pause(&member, &old_members, &dynamic).await?;
-        } else {
-            (self.unconfirmed, self.without_leader) = Default::default();
+        let found = Running::find(&self.scope).await?;
+        match found.filter(|found| found.dynamic[OWN_PAUSE] == true && found.dynamic["pause"] == true) {
+            Some(Running { node, address, members, dynamic }) => {
+                let config = self.scope.config.clone();
+                self.guard_pause(&Daemon::of(&config, &node, &address)?, &members, &dynamic).await?;
+            }
+            None => *self = Guard::new(self.scope.clone()),
         }
-        let pinned = timeout(REST_TIMEOUT, self.guard_pin(&member, &dynamic)).await;
-        pinned.with_context(|| "could not check the synchronous standbys")?
+        Ok(())
     }
 }
 
 impl Guard {
     fn new(scope: Scope) -> Guard {
-        let [unconfirmed, without_standby, without_leader] = Default::default();
-        Guard { scope, unconfirmed, without_standby, without_leader }
+        Guard { scope, unconfirmed: Since::default(), without_leader: Since::default() }
     }
 
     async fn guard_pause(
@@ -155,42 +174,7 @@ impl Guard {
         {
             // A fast shutdown would wait for the standbys.
             ctl::manager(&Node { patroni: None, ..node.clone() }).stop(StopMode::Immediate).await?;
-            self.record("stopped its server, which has lost the leader lock while Patroni is paused");
-        }
-        Ok(())
-    }
-
-    async fn guard_pin(&mut self, member: &Daemon<'_>, dynamic: &Value) -> Result<()> {
-        let (node, is_pinned) = (member.node, pin::is_pinned(member.node)?);
-        if dynamic.is_null() || !is_pinned && !pin::is_pending(dynamic) {
-            return Ok(());
-        }
-        if standby::is_configured(node.data_dir.as_ref()) {
-            return if is_pinned { pin::apply(node, None).await } else { Ok(()) };
-        }
-        let receivers = Receivers::read(&sql::connect_any(node).await?).await?;
-        if pin::is_pending(dynamic) && pin::is_pending(&member.dynamic().await?) {
-            return member.patch(&pin::response(receivers.pin(node, dynamic).await?)).await;
-        }
-        if self.without_standby.update(receivers.are_too_few()) < STANDBY_TIMEOUT {
-            return Ok(());
-        }
-        match receivers.remedy(dynamic) {
-            Remedy::Wait => {}
-            Remedy::Replace(names) => {
-                pin::apply(node, Some(&names)).await?;
-                self.record(&format!(
-                    "set synchronous_standby_names to {names}, because a standby has failed"
-                ));
-            }
-            Remedy::Unpin => {
-                // First, so that no standby is promoted without the commits that follow.
-                if dynamic[pin::KEY].is_object() {
-                    member.patch(&pin::response(false)).await?;
-                }
-                pin::apply(node, None).await?;
-                self.record("stopped waiting for its synchronous standbys, which have failed");
-            }
+            record(&self.scope, "stopped its server, which has lost the leader lock while Patroni is paused");
         }
         Ok(())
     }
@@ -203,7 +187,7 @@ impl Guard {
             member.resume_after_takeover().await?;
             member.wake_all(&self.scope.config).await;
             self.without_leader = Since::default();
-            self.record("resumed Patroni, because the cluster has lost its leader");
+            record(&self.scope, "resumed Patroni, because the cluster has lost its leader");
         }
         may_resume.map(drop)
     }
@@ -233,11 +217,81 @@ impl Guard {
         let dynamic = document(&printed, "patronictl show-config");
         Ok(pin::is_protected(&dynamic.with_context(|| "could not read Patroni's dynamic configuration")?))
     }
+}
 
-    fn record(&self, action: &str) {
-        let Scope { config, operation, name, .. } = &self.scope;
-        events::record(&config.state_dir, operation, format!("the agent of node {name} {action}"));
+/// Maintains the [pin].
+struct PinGuard {
+    scope: Scope,
+    without_standby: Since,
+}
+
+#[async_trait]
+impl Task for PinGuard {
+    async fn round(&mut self) -> Result<()> {
+        let Some(Running { node, address, dynamic, .. }) = Running::find(&self.scope).await? else {
+            return Ok(());
+        };
+        let config = self.scope.config.clone();
+        self.check(&Daemon::of(&config, &node, &address)?, &dynamic).await
     }
+}
+
+impl PinGuard {
+    async fn check(&mut self, member: &Daemon<'_>, dynamic: &Value) -> Result<()> {
+        let (node, is_pinned) = (member.node, pin::is_pinned(member.node)?);
+        if !is_pinned && dynamic[pin::KEY].is_null() {
+            return Ok(());
+        }
+        if standby::is_configured(node.data_dir.as_ref()) {
+            return if is_pinned { pin::apply(node, None).await } else { Ok(()) };
+        }
+        let receivers = Receivers::read(&sql::connect_any(node).await?).await?;
+        if pin::is_pending(dynamic) && pin::is_pending(&member.dynamic().await?) {
+            return member.patch(&pin::response(receivers.pin(node, dynamic).await?)).await;
+        }
+        if !is_pinned && receivers.names_no_member() {
+            // A standby may have returned.
+            return receivers.pin(node, dynamic).await.map(drop);
+        }
+        if self.without_standby.update(is_pinned && receivers.are_too_few()) < STANDBY_TIMEOUT {
+            return Ok(());
+        }
+        match receivers.remedy(dynamic) {
+            Remedy::Wait => {}
+            Remedy::Replace(names) => {
+                pin::apply(node, Some(&names)).await?;
+                record(
+                    &self.scope,
+                    &format!("set synchronous_standby_names to {names}, because a standby has failed"),
+                );
+            }
+            Remedy::Unpin => {
+                // First, so that no standby is promoted without the commits that follow.
+                if dynamic[pin::KEY].is_object() {
+                    member.patch(&pin::response(false)).await?;
+                }
+                pin::apply(node, None).await?;
+                record(&self.scope, "stopped waiting for its synchronous standbys, which have failed");
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn report_missing_standby(scope: Scope) -> Result<()> {
+    let Some(Running { node, dynamic, .. }) = Running::find(&scope).await? else { return Ok(()) };
+    if dynamic[pin::KEY].is_null()
+        || standby::is_configured(node.data_dir.as_ref())
+        || !Receivers::read(&sql::connect_any(&node).await?).await?.names_no_member()
+    {
+        return Ok(());
+    }
+    let message = format!("node {} has no synchronous standby, so its failure can lose commits", node.name);
+    Err(StepError::unspecified(message).with_hint("Repair the replication of its standbys."))
+}
+
+fn record(Scope { config, operation, name, .. }: &Scope, action: &str) {
+    events::record(&config.state_dir, operation, format!("the agent of node {name} {action}"));
 }
 
 #[cfg(test)]

@@ -101,8 +101,7 @@ impl Receivers {
         if has_setting(node, NAMES)? && !is_pinned(node)? {
             return Ok(false);
         }
-        if matches!(self.setting.as_str(), "" | "*" | "ANY 1 (*)") {
-            // Patroni has no synchronous standby at the moment.
+        if self.names_no_member() {
             if let Remedy::Replace(names) = self.remedy(dynamic) {
                 apply(node, Some(&names)).await?;
             }
@@ -110,6 +109,10 @@ impl Receivers {
         }
         apply(node, Some(&self.setting)).await?;
         Ok(!self.are_too_few() && self.confirming.iter().all(|name| is_candidate(dynamic, name)))
+    }
+
+    pub fn names_no_member(&self) -> bool {
+        matches!(self.setting.as_str(), "" | "*" | "ANY 1 (*)")
     }
 
     pub fn are_too_few(&self) -> bool {

@@ -10,6 +10,7 @@ use pgleap_proto::traffic::{Pooler, pooler};
 use pgleap_system::config::AgentConfig;
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::wait::Wait;
 use tokio::time::sleep;
 
 use super::driver::{Ends, Pause, SessionPools, of};
@@ -22,6 +23,9 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESTART_HOLD: Duration = Duration::from_secs(100);
 /// A server that accepts connections on its former port this long after the pause is not being restarted.
 const UNSTARTED_TIMEOUT: Duration = Duration::from_secs(45);
+/// Patroni has a restarted primary commit alone until a standby has found its new port. Clients wait this long for one.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(15);
+const HAS_STANDBY: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum'))";
 
 /// The poolers on the host of a new node that takes its neighbor's place.
 pub struct Neighbors<'a> {
@@ -46,6 +50,7 @@ impl Neighbors<'_> {
     /// Holds their clients until [`Neighbors::point`]. The restart aborts the transactions that are still open then.
     pub async fn pause(&self, to: &Node) {
         let (cx, ends) = (self.cx, &Ends { drain: Some(ACQUIRE_TIMEOUT), ..Ends::between(self.node, to) });
+        let awaits_standby = holds(self.node, HAS_STANDBY).await;
         let pause = |pooler| async move {
             let mut driver = of(&cx.config, &cx.operation, pooler)?;
             let paused = Paused {
@@ -53,6 +58,7 @@ impl Neighbors<'_> {
                 pooler: Pooler::clone(pooler),
                 nodes: [ends.from.clone(), ends.to.clone()],
                 deadline: jiff::Timestamp::now() + UNSTARTED_TIMEOUT,
+                awaits_standby,
             };
             records::save(&cx.config.state_dir, &cx.operation, &pooler.name, &paused)?;
             driver.prepare_pause(ends, &paused.aliases, RESTART_HOLD).await?;
@@ -64,6 +70,18 @@ impl Neighbors<'_> {
         for error in join_all(self.poolers.iter().map(pause)).await.into_iter().filter_map(Result::err) {
             cx.report.log("pgleap", format!("restarting without a pause: {error}"));
         }
+    }
+
+    /// Waits until the restarted server has a synchronous standby again, if it had one.
+    pub async fn wait_for_standby(&self, to: &Node) -> Result<()> {
+        let wait = Wait::of(STANDBY_TIMEOUT);
+        for pooler in self.poolers {
+            let paused =
+                records::load::<Paused>(&self.cx.config.state_dir, &self.cx.operation, &pooler.name)?;
+            let Some(paused) = paused else { continue };
+            while !paused.may_end_at(to).await && wait.again().await {}
+        }
+        Ok(())
     }
 
     /// Whether [`Neighbors::release`] is done.
@@ -104,14 +122,11 @@ async fn resume(config: &Arc<AgentConfig>, operation: &str, pooler: &Pooler, end
 /// Resumes the poolers once their server accepts connections, even if the step was interrupted and no coordinator repeats it.
 pub(super) async fn end_abandoned_pauses(config: &Arc<AgentConfig>) -> Result<()> {
     for (operation, name) in records::list::<Paused>(&config.state_dir) {
-        let Some(Paused { pooler, nodes: [from, to], deadline, .. }) =
-            records::load(&config.state_dir, &operation, &name)?
-        else {
-            continue;
-        };
-        for node in [Some(&to), (jiff::Timestamp::now() > deadline).then_some(&from)].into_iter().flatten() {
-            if sql::connect_any(node).await.is_ok() {
-                resume(config, &operation, &pooler, &Ends::between(&from, node)).await?;
+        let Some(paused) = records::load(&config.state_dir, &operation, &name)? else { continue };
+        let Paused { ref pooler, nodes: [ref from, ref to], deadline, .. } = paused;
+        for node in [Some(to), (jiff::Timestamp::now() > deadline).then_some(from)].into_iter().flatten() {
+            if paused.may_end_at(node).await {
+                resume(config, &operation, pooler, &Ends::between(from, node)).await?;
             }
         }
     }
@@ -127,6 +142,21 @@ struct Paused {
     /// The node before and after the restart.
     nodes: [Node; 2],
     deadline: jiff::Timestamp,
+    /// The server had a synchronous standby.
+    #[serde(default)]
+    awaits_standby: bool,
+}
+
+impl Paused {
+    async fn may_end_at(&self, node: &Node) -> bool {
+        let is_late = format!("now() - pg_postmaster_start_time() > '{} s'", STANDBY_TIMEOUT.as_secs());
+        holds(node, &format!("NOT {} OR {HAS_STANDBY} OR {is_late}", self.awaits_standby)).await
+    }
+}
+
+async fn holds(node: &Node, condition: &str) -> bool {
+    let Ok(session) = sql::connect_any(node).await else { return false };
+    session.execute(&format!("SELECT WHERE {condition}"), &[]).await.is_ok_and(|rows| rows > 0)
 }
 
 impl Record for Paused {

@@ -45,9 +45,15 @@ async fn patroni_loses_its_leader_during_the_finish() -> Result<()> {
     upgrade(Stack::Current, Way::LostLeader).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn patroni_loses_its_standbys_during_the_finish() -> Result<()> {
+    upgrade(Stack::Debian, Way::LostStandbys).await
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Way {
     LostLeader,
+    LostStandbys,
     VirtualAddress,
     SideBySide,
     Borrow,
@@ -137,8 +143,8 @@ impl Journey<'_> {
         fleet.hosts.machine(&leader).ssh("! ip address | grep secondary").map(drop)
     }
 
-    /// The host fails while the cluster is paused, and its members are in two scopes.
-    async fn lost_leader(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+    /// Ends with a leader on db2 that has a WAL receiver, and changes its scope only once `/run/move` exists.
+    async fn before_held_finish(&self, prepare: &str, switchover: &str) -> Result<()> {
         let fleet = self.fleet;
         // Clients use the first host's HAProxy.
         self.command(&format!("ssh db3 {OLD} failover --force --candidate db2"), 15).await?;
@@ -153,39 +159,104 @@ impl Journey<'_> {
         )?;
         eventually("a WAL receiver", STAGE_TIMEOUT / 5, async || leader.ssh("ls /run/wal/*").map(Some))
             .await?;
-        // Keeps the leader in the temporary scope.
         leader.ssh(
             "cd /run/systemd/system; mkdir pgleap-patroni.service.d; printf '%s\\n' [Service] TimeoutStopSec=300 \
              'ExecStop=sh -c \"until test -e /run/move; do sleep 1; done\"' >pgleap-patroni.service.d/hold.conf; systemctl daemon-reload",
         )?;
-        let psql = |sql: &str| {
-            leader.ssh(&format!(
-                "cd /var/lib/postgresql/18/main; runuser -u postgres -- /usr/lib/postgresql/18/bin/psql -XAt \
-                 -h $(sed -n 5p postmaster.pid) -p $(sed -n 4p postmaster.pid) -c \"{sql}\""
-            ))
-        };
+        Ok(())
+    }
+
+    fn on_leader(&self, sql: &str) -> Result<String> {
+        self.fleet.hosts.machine("db2").ssh(&format!(
+            "cd /var/lib/postgresql/18/main; runuser -u postgres -- /usr/lib/postgresql/18/bin/psql -XAt \
+             -h $(sed -n 5p postmaster.pid) -p $(sed -n 4p postmaster.pid) -c \"{sql}\""
+        ))
+    }
+
+    fn synchronous_standby(&self) -> Result<String> {
+        self.on_leader("SELECT application_name FROM pg_stat_replication WHERE sync_state <> 'async'")
+    }
+
+    async fn until_synchronous(&self, host: &str) -> Result<()> {
+        let is_synchronous = async || Ok((self.synchronous_standby()? == host).then_some(()));
+        eventually(&format!("{host} as the synchronous standby"), STAGE_TIMEOUT / 5, is_synchronous).await
+    }
+
+    /// Returns the synchronous standby and the other one.
+    async fn until_standbys_have_moved(&self) -> Result<[&str; 2]> {
+        eventually("a leader whose Patroni has no standbys", STAGE_TIMEOUT, async || {
+            for host in ["db1", "db3"] {
+                self.fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15")?;
+            }
+            let settings = "SELECT count(*) FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND sourcefile !~ 'auto'";
+            Ok((self.on_leader(settings)? == "0").then_some(()))
+        })
+        .await?;
+        match self.synchronous_standby()?.as_str() {
+            "db1" => Ok(["db1", "db3"]),
+            "db3" => Ok(["db3", "db1"]),
+            other => anyhow::bail!("commits wait for {other:?}"),
+        }
+    }
+
+    fn set_streaming(&self, host: &str, is_streaming: bool) -> Result<()> {
+        // The startup process would start another WAL receiver.
+        let stop = "pkill -STOP -u postgres -f startup && pkill -u postgres -f walreceiver";
+        self.fleet
+            .hosts
+            .machine(host)
+            .ssh(if is_streaming { "pkill -CONT -u postgres -f startup" } else { stop })
+            .map(drop)
+    }
+
+    /// Both stop streaming while the members are in two scopes, and return.
+    async fn lost_standbys(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        let (fleet, leader) = (self.fleet, self.fleet.hosts.machine("db2"));
+        self.before_held_finish(prepare, switchover).await?;
         let failure = async {
-            let moved = |host| fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15");
-            eventually("a leader whose Patroni has no standbys", STAGE_TIMEOUT, async || {
-                moved("db1")?;
-                moved("db3")?;
-                let settings = "SELECT count(*) FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND sourcefile !~ 'auto'";
-                Ok((psql(settings)? == "0").then_some(()))
-            })
-            .await?;
-            let confirming =
-                || psql("SELECT application_name FROM pg_stat_replication WHERE sync_state <> 'async'");
-            let first = confirming()?;
-            ensure!(MEMBERS.contains(&first.as_str()), "commits wait for {first:?}");
-            // The startup process would start another WAL receiver.
-            let standby = fleet.hosts.machine(&first);
-            standby.ssh("pkill -STOP -u postgres -f startup && pkill -u postgres -f walreceiver")?;
-            eventually("the other member as the synchronous standby", STAGE_TIMEOUT / 5, async || {
-                let next = confirming()?;
-                Ok((next != first && MEMBERS.contains(&next.as_str())).then_some(()))
-            })
-            .await?;
-            standby.ssh("pkill -CONT -u postgres -f startup")?;
+            let standbys = self.until_standbys_have_moved().await?;
+            standbys.iter().try_for_each(|host| self.set_streaming(host, false))?;
+            let warning = async || {
+                fleet
+                    .run("pgleap status shop | tr -s ' \\n' ' ' | grep 'no synchronous standby'")
+                    .await
+                    .map(Some)
+            };
+            eventually("a warning", STAGE_TIMEOUT / 2, warning).await?;
+            connect(&fleet.config(false))
+                .await?
+                .batch_execute("SELECT pg_logical_emit_message(true, '', '')")
+                .await?;
+            self.set_streaming(standbys[1], true)?;
+            self.until_synchronous(standbys[1]).await?;
+            self.set_streaming(standbys[0], true)?;
+            leader.ssh("systemctl stop receiver; touch /run/move")?;
+            // The first response of the restarted leader.
+            let sql =
+                "SELECT current_setting('synchronous_standby_names') WHERE current_setting('port') = '5432'";
+            let names = eventually("the leader's restart", STAGE_TIMEOUT, async || {
+                let row = connect(&fleet.config(false)).await?.simple_query(sql).await?;
+                Ok(row.iter().find_map(|message| match message {
+                    tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+                    _ => None,
+                }))
+            });
+            ensure!(!names.await?.is_empty(), "clients were resumed without a synchronous standby");
+            Ok(())
+        };
+        tokio::try_join!(fleet.run(finish), failure)?;
+        self.command("pgleap events shop | grep 'stopped waiting'", 18).await.map(drop)
+    }
+
+    /// The host fails while the cluster is paused, and its members are in two scopes.
+    async fn lost_leader(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
+        let (fleet, leader) = (self.fleet, self.fleet.hosts.machine("db2"));
+        self.before_held_finish(prepare, switchover).await?;
+        let failure = async {
+            let [first, other] = self.until_standbys_have_moved().await?;
+            self.set_streaming(first, false)?;
+            self.until_synchronous(other).await?;
+            self.set_streaming(first, true)?;
             leader.ssh("touch /run/move")?;
             fleet.hosts.cut_off("db2")?;
             let since = Instant::now();
@@ -295,6 +366,7 @@ impl Journey<'_> {
         let (fleet, before) = (self.fleet, self.configuration()?);
         match self.way {
             Way::LostLeader => self.lost_leader(commands).await?,
+            Way::LostStandbys => self.lost_standbys(commands).await?,
             Way::SideBySide => self.side_by_side(commands).await?,
             Way::VirtualAddress => self.virtual_address(commands).await?,
             Way::Borrow => self.borrow(commands).await?,

@@ -145,14 +145,25 @@ impl Step for TakePortStep {
             if !self.has_port().await? || old_layout::is_pending(&moved) {
                 self.restart(cx).await?;
             }
-            self.wait(false).await
+            self.wait(false).await?;
+            let Some(patroni) = &moved.patroni else { return Ok(()) };
+            let daemon = Daemon::of(&cx.config, &moved, patroni)?;
+            let waking = async {
+                loop {
+                    wake(cx, &daemon).await;
+                }
+            };
+            tokio::select! {
+                result = poolers.wait_for_standby(&moved) => result,
+                never = waking => never,
+            }
         };
         let restarted = restarted.await;
         let is_unchanged = restarted.is_err() && sql::connect_any(poolers.node).await.is_ok();
         poolers.point(if is_unchanged { poolers.node } else { &moved }).await?;
         restarted?;
         if let Some(patroni) = &moved.patroni {
-            // Synchronous commits wait until a standby has found the primary's port in the DCS.
+            // The other standbys have to find the primary's port in the DCS.
             wake(cx, &Daemon::of(&cx.config, &moved, patroni)?).await;
         }
         self.wait(true).await?;
