@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::Daemon;
 use super::membership::{is_on, is_primary};
 use super::takeover::{OWN_PAUSE, cached, new_member};
-use super::takeover_pin::{self as pin, Receivers, Remedy};
+use super::takeover_pin::{self as pin, Receivers, Remedy, Upstream};
 use crate::pg::ctl::{self, ServerState, StopMode};
 use crate::pg::standby;
 use crate::state::events;
@@ -44,7 +44,11 @@ pub fn start(host: &Scope) {
     host.for_each::<TakePort>(|scope| {
         // Separate tasks, because one that fails is repeated less often.
         scope.spawn(&table::TAKEOVER, Guard::new);
-        scope.spawn(&table::TAKEOVER_PIN, |scope| PinGuard { scope, without_standby: Since::default() });
+        scope.spawn(&table::TAKEOVER_PIN, |scope| PinGuard {
+            scope,
+            without_standby: Since::default(),
+            upstream: Upstream::default(),
+        });
         scope.repeat(&table::TAKEOVER_STANDBYS, report_missing_standby);
     });
 }
@@ -223,6 +227,7 @@ impl Guard {
 struct PinGuard {
     scope: Scope,
     without_standby: Since,
+    upstream: Upstream,
 }
 
 #[async_trait]
@@ -239,11 +244,15 @@ impl Task for PinGuard {
 impl PinGuard {
     async fn check(&mut self, member: &Daemon<'_>, dynamic: &Value) -> Result<()> {
         let (node, is_pinned) = (member.node, pin::is_pinned(member.node)?);
+        if standby::is_configured(node.data_dir.as_ref()) {
+            return if is_pinned {
+                pin::apply(node, None).await
+            } else {
+                self.upstream.keep(node, dynamic).await
+            };
+        }
         if !is_pinned && dynamic[pin::KEY].is_null() {
             return Ok(());
-        }
-        if standby::is_configured(node.data_dir.as_ref()) {
-            return if is_pinned { pin::apply(node, None).await } else { Ok(()) };
         }
         let receivers = Receivers::read(&sql::connect_any(node).await?).await?;
         if pin::is_pending(dynamic) && pin::is_pending(&member.dynamic().await?) {

@@ -72,6 +72,30 @@ pub(super) async fn apply(node: &Node, names: Option<&str>) -> Result<()> {
         .with_context(|| format!("could not change {NAMES}"))
 }
 
+/// A standby's latest `primary_conninfo` and `primary_slot_name`. Patroni 3.0 removes them when it starts in a scope
+/// without a leader.
+#[derive(Default)]
+pub(super) struct Upstream(Option<(String, String)>);
+
+impl Upstream {
+    /// Restores them while Patroni is paused. It clears them from that file whenever it writes its own.
+    pub async fn keep(&mut self, node: &Node, dynamic: &Value) -> Result<()> {
+        let (session, context) = (sql::connect_any(node).await?, || "could not keep the standby streaming");
+        let sql = "SELECT current_setting('primary_conninfo'), current_setting('primary_slot_name')";
+        let row = session.query_one(sql, &[]).await.with_context(context)?;
+        if !row.get::<_, &str>(0).is_empty() {
+            self.0 = Some((row.get(0), row.get(1)));
+        } else if let Some((conninfo, slot)) = self.0.as_ref().filter(|_| dynamic["pause"] == true) {
+            auto_conf::edit(
+                node.data_dir.as_ref(),
+                &[("primary_conninfo", Some(conninfo)), ("primary_slot_name", Some(slot))],
+            )?;
+            session.batch_execute("SELECT pg_reload_conf()").await.with_context(context)?;
+        }
+        Ok(())
+    }
+}
+
 /// The leader's WAL receivers.
 pub(super) struct Receivers {
     setting: String,

@@ -189,7 +189,8 @@ impl Journey<'_> {
                 self.fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15")?;
             }
             let settings = "SELECT count(*) FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND sourcefile !~ 'auto'";
-            Ok((self.on_leader(settings)? == "0").then_some(()))
+            let streaming = "SELECT count(*) FROM pg_stat_replication WHERE application_name ~ '^db' AND state = 'streaming'";
+            Ok((self.on_leader(settings)? == "0" && self.on_leader(streaming)? == "2").then_some(()))
         })
         .await?;
         match self.synchronous_standby()?.as_str() {
