@@ -63,6 +63,18 @@ pub fn bytes(size: u64) -> String {
     if unit == 0 { count(size, "byte", "bytes") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
+/// Formats a duration such as `850 ms`, `12.4 s`, `3m 05s`, `2h 07m` or `3d 04h`.
+pub fn seconds(value: f64) -> String {
+    let whole = value.max(0.0) as u64;
+    match whole {
+        0 => format!("{:.0} ms", value.max(0.0) * 1000.0),
+        1..60 => format!("{value:.1} s"),
+        60..3600 => format!("{}m {:02}s", whole / 60, whole % 60),
+        3600..86_400 => format!("{}h {:02}m", whole / 3600, whole % 3600 / 60),
+        _ => format!("{}d {:02}h", whole / 86_400, whole % 86_400 / 3600),
+    }
+}
+
 /// Formats a number with the words that agree with it: `1 table differs`, `3 tables differ`.
 pub fn count<N: Display + TryInto<u8> + Copy>(number: N, singular: &str, plural: &str) -> String {
     format!("{number} {}", if matches!(number.try_into(), Ok(1)) { singular } else { plural })

@@ -1,5 +1,6 @@
 //! Formats durations, amounts and parts of the status, for the command line and the web page.
 
+pub use pgleap_common::units::seconds;
 use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::{Blocker, HeldClients, OperationStatus, WalStatus};
 use pgleap_proto::step::ValidatedOutput;
@@ -13,18 +14,6 @@ const MAX_HEADROOM: f64 = 20.0;
 /// A cluster's name, marked if its operation is a rehearsal.
 pub fn labelled(cluster: &str, rehearsal: bool) -> String {
     if rehearsal { format!("{cluster} (rehearsal)") } else { cluster.to_owned() }
-}
-
-/// A duration such as `850 ms`, `12.4 s`, `3m 05s`, `2h 07m` or `3d 04h`.
-pub fn seconds(value: f64) -> String {
-    let whole = value.max(0.0) as u64;
-    match whole {
-        0 => format!("{:.0} ms", value.max(0.0) * 1000.0),
-        1..60 => format!("{value:.1} s"),
-        60..3600 => format!("{}m {:02}s", whole / 60, whole % 60),
-        3600..86_400 => format!("{}h {:02}m", whole / 3600, whole % 3600 / 60),
-        _ => format!("{}d {:02}h", whole / 86_400, whole % 86_400 / 3600),
-    }
 }
 
 /// An amount such as `4 of 9 tables`, with bytes as a size. Empty if nothing is known.

@@ -1,4 +1,4 @@
-//! The forecast, the limits of clones, and lag limits that change during an operation.
+//! The forecast, the limits of clones and of the validation, and lag limits that change during an operation.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::failovers::TIMEOUT;
@@ -29,6 +29,7 @@ async fn apply_from_the_check_to_the_switchover() -> Result<()> {
     options.fleet.new_nodes = ["n1", "n2", "n3"].map(String::from).into();
     options.fleet.options.push(("clone_rate".into(), "'20MB'".into()));
     options.fleet.options.push(("parallel_clones".into(), "1".into()));
+    options.fleet.options.push(("validate".into(), "{ sample_percent = 0 }".into()));
     let mut s = Scenario::begin(options).await?;
     s.load(ledger::Options::light(20.0)).await?;
     let (findings, _) = s.fleet.check(&["--quick"]).await?;
@@ -40,6 +41,13 @@ async fn apply_from_the_check_to_the_switchover() -> Result<()> {
     let started = s.elapsed();
     s.prepare_for_switchover().await?;
     println!("ready after {:?}", s.elapsed() - started);
+    for command in ["status", "report"] {
+        eventually(&format!("the extent of the validation in {command}"), TIMEOUT, async || {
+            let text = s.fleet.pgleap_ok(&[command, &s.fleet.name]).await?;
+            Ok(text.lines().find(|line| line.contains("no rows")).map(|line| println!("{line}")))
+        })
+        .await?;
+    }
     let events = s.fleet.events().await?;
     let position = |step: &str, kind: &str| {
         events.iter().position(|one| one.step == step && one.kind == kind).context("an event")

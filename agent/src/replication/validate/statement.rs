@@ -290,7 +290,8 @@ impl Table {
             None => format!("t.ctid >= '({start},0)' AND t.ctid < '({end},0)'"),
             Some(items) => format!(
                 "t.ctid = ANY (ARRAY(SELECT pg_catalog.format('(%s,%s)', page, item)::tid \
-                 FROM pg_catalog.generate_series({start}, {end} - 1) AS page, pg_catalog.generate_series(1, {items}) AS item))"
+                 FROM pg_catalog.generate_series({start}, {end} - 1) AS page, \
+                   pg_catalog.generate_series(1, {items}) AS item))"
             ),
         };
         format!(

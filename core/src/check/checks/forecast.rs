@@ -1,11 +1,11 @@
 //! The time until an operation is ready, and whether disks and transaction IDs last that long.
 
 use pgleap_common::slot::RELEASE_XID_AGE;
+use pgleap_common::units::seconds;
 use pgleap_proto::agent::{NodeFacts, ServerFacts, WriteRate};
 
 use super::{Check, Method, Problem, Verdict, View, bytes, number};
 use crate::check::estimate::{Estimate, busiest_rows, is_cloned};
-use crate::format::seconds;
 
 pub(super) const CHECK: Check = Check {
     name: "forecast",
