@@ -258,9 +258,15 @@ impl PinGuard {
         if pin::is_pending(dynamic) && pin::is_pending(&member.dynamic().await?) {
             return member.patch(&pin::response(receivers.pin(node, dynamic).await?)).await;
         }
-        if !is_pinned && receivers.names_no_member() {
+        let is_requested = dynamic[pin::KEY].is_object();
+        if receivers.names_no_member() {
             // A standby may have returned.
-            return receivers.pin(node, dynamic).await.map(drop);
+            self.without_standby = Since::default();
+            return if is_requested {
+                receivers.pin(node, dynamic).await.map(drop)
+            } else {
+                pin::apply(node, None).await
+            };
         }
         if self.without_standby.update(is_pinned && receivers.are_too_few()) < STANDBY_TIMEOUT {
             return Ok(());
@@ -274,12 +280,13 @@ impl PinGuard {
                     &format!("set synchronous_standby_names to {names}, because a standby has failed"),
                 );
             }
-            Remedy::Unpin => {
+            Remedy::StopWaiting => {
                 // First, so that no standby is promoted without the commits that follow.
-                if dynamic[pin::KEY].is_object() {
+                if is_requested {
                     member.patch(&pin::response(false)).await?;
                 }
-                pin::apply(node, None).await?;
+                // The file of Patroni 3.0 may still name a standby that has left its scope.
+                pin::apply(node, is_requested.then_some("")).await?;
                 record(&self.scope, "stopped waiting for its synchronous standbys, which have failed");
             }
         }

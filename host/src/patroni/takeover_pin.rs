@@ -107,7 +107,7 @@ pub(super) struct Receivers {
 #[derive(Debug, PartialEq)]
 pub(super) enum Remedy {
     Replace(String),
-    Unpin,
+    StopWaiting,
     Wait,
 }
 
@@ -149,7 +149,7 @@ impl Receivers {
             Vec::from_iter(self.streaming.iter().filter(|name| is_candidate(dynamic, name)).cloned());
         match synchronous::required(&self.setting).max(1).min(members.len()) {
             0 if dynamic[KEY].is_object() && required_standbys(dynamic) > 0 => Remedy::Wait,
-            0 => Remedy::Unpin,
+            0 => Remedy::StopWaiting,
             // Without quorum mode, Patroni recognizes only standbys with a priority.
             number if dynamic["synchronous_mode"] != "quorum" => Remedy::Replace(
                 synchronous::any_of(number as u32, &members[..number]).replacen("ANY", "FIRST", 1),
@@ -180,9 +180,9 @@ mod tests {
             (&plain, "b", "barman remote c d", replace(r#"FIRST 1 ("c")"#)),
             (&strict, "2 (b,c)", "barman c", replace(r#"FIRST 1 ("c")"#)),
             (&quorum, "ANY 1 (b)", "c d", replace(r#"ANY 1 ("c", "d")"#)),
-            (&plain, "b", "barman remote", Remedy::Unpin),
+            (&plain, "b", "barman remote", Remedy::StopWaiting),
             (&strict, "b", "barman", Remedy::Wait),
-            (&resumed, "b", "c", Remedy::Unpin),
+            (&resumed, "b", "c", Remedy::StopWaiting),
         ] {
             let streaming = streaming.split(' ').map(String::from).collect();
             let receivers = Receivers { setting: setting.into(), confirming: Vec::new(), streaming };

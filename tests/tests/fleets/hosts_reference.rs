@@ -188,9 +188,10 @@ impl Journey<'_> {
             for host in ["db1", "db3"] {
                 self.fleet.hosts.machine(host).ssh("test -e /etc/patroni/patroni.yml.15")?;
             }
-            let settings = "SELECT count(*) FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND sourcefile !~ 'auto'";
+            let members = format!("{OLD} list -f tsv {} | tail -n +2 | wc -l", self.on_leader("SHOW cluster_name")?);
+            let members = self.fleet.hosts.machine("db1").ssh(&members)?;
             let streaming = "SELECT count(*) FROM pg_stat_replication WHERE application_name ~ '^db' AND state = 'streaming'";
-            Ok((self.on_leader(settings)? == "0" && self.on_leader(streaming)? == "2").then_some(()))
+            Ok((members == "1" && self.on_leader(streaming)? == "2").then_some(()))
         })
         .await?;
         match self.synchronous_standby()?.as_str() {
