@@ -157,7 +157,7 @@ impl Takeover<'_> {
             // Each round has all members run a cycle.
             tokio::time::sleep(Duration::from_secs(1)).await;
             if wait.is_over() {
-                // While no member has moved, Patroni can fail over by itself.
+                // While no member has moved, Patroni can fail over automatically.
                 if self.statuses(self.old.scope()).await.is_empty() {
                     daemon.resume_after_takeover().await?;
                 }

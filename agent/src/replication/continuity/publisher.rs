@@ -19,7 +19,7 @@ use serde::Deserialize;
 /// How long a slot may stay in use after its walsender was terminated.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A failover waits for [`Publisher::follow_streams`]. The server completes a longer advance by itself.
+/// A failover waits for [`Publisher::follow_streams`]. The server completes a longer advance anyway.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An advance that reads no more WAL than this is always made.
