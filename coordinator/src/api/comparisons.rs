@@ -45,20 +45,17 @@ impl Api {
     ) -> Result<Compared, NotCompared> {
         let mut compared = self.compare_definitions(operation, topology).await;
         for _ in 0..MAX_RECHECKS {
-            let Ok(earlier) = &compared else { break };
-            let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
-            if !rechecks(earlier)
-                || earlier.left_out > 0
-                || wait_until_applied(
-                    &self.agents,
-                    subscriber,
-                    (&operation.plan.traffic, &[]),
-                    Instant::now(),
-                )
-                .await
-                .is_err()
-            {
+            let Ok(earlier) = &mut compared else { break };
+            if !rechecks(earlier) || earlier.left_out > 0 {
                 break;
+            }
+            let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
+            let limits = (&operation.plan.traffic, &[][..]);
+            if let Err(problems) = wait_until_applied(&self.agents, subscriber, limits, Instant::now()).await
+            {
+                earlier.stall = problems.into_iter().next().map(|problem| problem.message);
+                // The status must not show these differences after replication has caught up.
+                return compared;
             }
             // An application's DDL is always on its way. An object that was equal once has no lasting difference.
             let known: HashSet<_> = earlier.differences.iter().map(|one| one.object.clone()).collect();
@@ -235,10 +232,10 @@ fn evaluate_schemas(
             .with_hint(format!("Try again when \"pgleap diff {cluster}\" returns a complete result."));
         vec![blocker(error, Some(DDL), Vec::new())]
     };
-    let differences = match compared {
+    let (differences, stall) = match compared {
         Err(NotCompared { agent_too_old: true, .. }) => return Vec::new(),
         Err(NotCompared { error, .. }) => return incomplete(error),
-        Ok(Compared { left_out: 0, differences, .. }) => differences,
+        Ok(Compared { left_out: 0, differences, stall, .. }) => (differences, stall),
         Ok(Compared { left_out, .. }) => {
             let objects = count(left_out, "differing object was", "differing objects were");
             return incomplete(Diagnostic::unspecified(format!("{objects} omitted")));
@@ -268,8 +265,14 @@ fn evaluate_schemas(
         true => "the subscriber lacks schema changes of the publisher",
         false => "the schemas of the two clusters differ",
     };
-    let error = Diagnostic::new(Code::SchemasDiffer, message)
-        .with_hint(format!("Run \"pgleap diff {cluster}\" to see the differences, and correct them."));
+    let error = match stall {
+        None => Diagnostic::new(Code::SchemasDiffer, message)
+            .with_hint(format!("Run \"pgleap diff {cluster}\" to see the differences, and correct them.")),
+        Some(stall) => Diagnostic::new(Code::SchemasDiffer, message).with_detail(stall).with_hint(format!(
+            "The DDL may not have been applied yet. Try again when \"pgleap status {cluster}\" shows that \
+             replication has caught up."
+        )),
+    };
     let lines = blocking.iter().map(|one| {
         format!("{}   (--accept {})", shortened(one.describe(), DESCRIPTION_BYTES), values[&one.object])
     });
@@ -297,7 +300,12 @@ mod tests {
     }
 
     fn found(differences: &[Difference]) -> Result<Compared, NotCompared> {
-        Ok(Compared { differences: differences.to_vec(), unexplained: String::new(), left_out: 0 })
+        Ok(Compared {
+            differences: differences.to_vec(),
+            unexplained: String::new(),
+            left_out: 0,
+            stall: None,
+        })
     }
 
     fn failed(message: &str) -> Result<Compared, NotCompared> {

@@ -42,6 +42,8 @@ pub(super) struct Compared {
     pub unexplained: String,
     /// Objects that differ and were not compared any further.
     pub left_out: usize,
+    /// What kept the subscriber from catching up, so that the differences could not be confirmed.
+    pub stall: Option<String>,
 }
 
 /// Why a comparison has no result.
@@ -81,7 +83,7 @@ impl Api {
         // Write the audit entry first. If that fails, show nothing.
         self.audit.done(caller).await?;
         let compared = self.compare_schemas(operation, &topology, &|_| false).await;
-        let Compared { differences, unexplained, left_out } =
+        let Compared { differences, unexplained, left_out, .. } =
             compared.map_err(|failure| precondition(failure.error))?;
         let mut reply = DiffReply {
             operation: operation.id.clone(),
@@ -150,7 +152,7 @@ impl Api {
             let request = DefinitionsRequest { objects, ..request };
             self.read(&sources, &request, old_major).await?.compare(writer)
         };
-        Ok(Compared { differences, unexplained, left_out })
+        Ok(Compared { differences, unexplained, left_out, stall: None })
     }
 
     /// The tables that the publisher lacks.

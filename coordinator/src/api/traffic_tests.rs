@@ -2,11 +2,11 @@
 
 use pgleap_common::tls::Role;
 use pgleap_proto::Code as ErrorCode;
-use pgleap_proto::agent::Verb;
+use pgleap_proto::agent::{Definition, ObjectName, Verb, definitions_request};
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::states::OperationState;
-use pgleap_proto::traffic::{Comparison, Side};
+use pgleap_proto::traffic::{ApplyState, Comparison, Side};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -116,6 +116,25 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
     assert!(status(&mut client).await.blockers.iter().all(|blocker| blocker.accept != ["ddl"]));
 
     assert_eq!(switch(&mut client, to(Side::New, "w-1", &values)).await.traffic.unwrap().writer, "new");
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn ddl_behind_stalled_replication_is_not_a_lasting_difference() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[2].inspected(fixture.facts("db1"));
+    let object = Some(ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() });
+    fixture.agents[0]
+        .defines(definitions_request::State::Now, vec![Definition { object, ..Definition::default() }]);
+    fixture.agents[2].applies(ApplyState { database: "app".into(), disabled: true, ..ApplyState::default() });
+    let error = diagnostic(&client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err());
+    assert!(
+        error.detail.contains("public.t") && error.detail.contains("may not have been applied yet"),
+        "{error:?}"
+    );
+    let blockers = status(&mut client).await.blockers;
+    assert!(blockers.iter().all(|blocker| blocker.accept != ["ddl:public.t"]), "{blockers:?}");
     serving.stop().await;
 }
 
@@ -250,6 +269,7 @@ async fn switchover_rollback_switchover_and_finish() {
     assert_eq!(decisions, 3);
     let over = status(&mut client).await;
     assert_eq!((over.state(), over.phase.as_str()), (Some(OperationState::Finished), "retire"));
+    assert!(over.phases.iter().all(|phase| phase.complete), "{:?}", over.phases);
     let undone = fixture.agents[0].acts(Verb::Undo);
     assert_eq!(undone.last().map(String::as_str), Some("convert.publish"), "{undone:?}");
     assert!(undone.iter().any(|step| step == "convert.create_slots"), "{undone:?}");

@@ -317,7 +317,7 @@ impl Operation {
     }
 
     /// For each phase that has started, in order: its first start and its end. The end is None while steps of
-    /// it are open.
+    /// it are open. A step that `finish` undoes loses its end, so its start counts instead.
     pub fn phase_times(&self) -> Vec<(Phase, Timestamp, Option<Timestamp>)> {
         let mut phases: BTreeMap<Phase, Vec<&StepRecord>> = BTreeMap::new();
         for step in self.plan.steps.iter().filter(|step| self.wants(step)) {
@@ -325,8 +325,12 @@ impl Operation {
         }
         let times = phases.into_iter().filter_map(|(phase, records)| {
             let begun = records.iter().filter_map(|record| record.touched_at).min()?;
-            let complete = records.iter().all(|record| record.state == StepState::Done);
-            let ended = complete.then(|| records.iter().filter_map(|record| record.finished_at).max());
+            let is_done = |record: &StepRecord| record.state == StepState::Done;
+            let complete = records.iter().all(|record| is_done(record))
+                || self.traffic.finish.is_some() && phase != Phase::Retire;
+            let end =
+                |record: &StepRecord| if is_done(record) { record.finished_at } else { record.touched_at };
+            let ended = complete.then(|| records.iter().filter_map(|record| end(record)).max());
             Some((phase, begun, ended.flatten()))
         });
         times.collect()
