@@ -50,7 +50,8 @@ impl Neighbors<'_> {
     /// Holds their clients until [`Neighbors::point`]. The restart aborts the transactions that are still open then.
     pub async fn pause(&self, to: &Node) {
         let (cx, ends) = (self.cx, &Ends { drain: Some(ACQUIRE_TIMEOUT), ..Ends::between(self.node, to) });
-        let awaits_standby = holds(self.node, HAS_STANDBY).await;
+        // If the query fails, clients wait for a standby.
+        let awaits_standby = !holds(self.node, &format!("NOT {HAS_STANDBY}")).await;
         let pause = |pooler| async move {
             let mut driver = of(&cx.config, &cx.operation, pooler)?;
             let paused = Paused {
@@ -80,6 +81,13 @@ impl Neighbors<'_> {
                 records::load::<Paused>(&self.cx.config.state_dir, &self.cx.operation, &pooler.name)?;
             let Some(paused) = paused else { continue };
             while !paused.may_end_at(to).await && wait.again().await {}
+            if paused.awaits_standby && !holds(to, HAS_STANDBY).await {
+                let message = format!(
+                    "resuming pooler {} although node {} has no synchronous standby",
+                    pooler.name, to.name
+                );
+                self.cx.report.log("pgleap", message);
+            }
         }
         Ok(())
     }
