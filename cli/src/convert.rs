@@ -5,7 +5,7 @@ use pgleap_proto::fleet::ConvertRequest;
 use pgleap_proto::fleet::list_deletions_request::Command;
 
 use super::client::request_id;
-use super::deletions::{Losses, dry_run};
+use super::deletions::dry_run;
 use super::output::Out;
 use super::{Connection, Outcome};
 
@@ -21,8 +21,9 @@ pub struct Convert {
     /// Only print what would be deleted
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    losses: Losses,
+    /// Consent to a loss of data, or with `dependents` to converting the last standby; the refusal names each value
+    #[arg(long, value_delimiter = ',', value_name = "LOSS")]
+    accept: Vec<String>,
 }
 
 impl Convert {
@@ -31,7 +32,7 @@ impl Convert {
             name: self.name.clone(),
             node: self.node.unwrap_or_default(),
             request_id: request_id(),
-            accept: self.losses.accept,
+            accept: self.accept,
         };
         if self.dry_run {
             return dry_run(connection, out, Command::Convert(request)).await;

@@ -291,7 +291,8 @@ enum Command {
     Cancel(cancel::Cancel),
     /// Declare a host permanently lost
     ///
-    /// No more steps are undone on the host, and switchovers do not wait for it.
+    /// No more steps are undone on the host, and switchovers do not wait for it. Outside a switchover, `cancel`
+    /// or `finish`, only the host of a pooler or balancer can be abandoned.
     Abandon(abandon::Abandon),
     /// Compare the rows of both clusters while writes continue; changes nothing
     ///

@@ -102,7 +102,7 @@ fn rows(out: &Out, comparison: &Comparison) -> String {
     let scope = if scope.is_empty() { String::new() } else { format!(" ({scope})") };
     let tables = count(*tables, "table", "tables");
     let result = match differing {
-        0 if comparison.tables == 0 => "no differences".to_owned(),
+        0 if comparison.tables == 0 => format::NOT_COMPARED.to_owned(),
         0 => format!("{tables} identical on both clusters"),
         _ => out.paint(Tone::Bad, &format!("{differing} of {tables} DIFFERENT")),
     };

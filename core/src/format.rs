@@ -130,12 +130,16 @@ pub fn validation(output: &ValidatedOutput) -> String {
     );
     let names = Vec::from_iter(output.differing.iter().map(|one| format!("{}: {}", one.database, one.table)));
     match names.len() {
+        0 if output.tables == 0 => format!("{compared}: {NOT_COMPARED}"),
         0 => format!("{compared}: no differences"),
         tables => {
             format!("{compared}: {} ({})", count(tables, "table differs", "tables differ"), names.join(", "))
         }
     }
 }
+
+/// The result of a validation that read no table.
+pub const NOT_COMPARED: &str = "data not validated";
 
 /// The classes of schema differences in display order, with their headings.
 pub const DIFFERENCE_CLASSES: [(&str, &str); 4] = [

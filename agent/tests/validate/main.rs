@@ -484,7 +484,7 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     let scope = "no rows, only the lists of tables";
     assert_eq!(
         pgleap_core::format::validation(&found),
-        format!("0 rows in 0 tables ({scope}): no differences")
+        format!("0 rows in 0 tables ({scope}): data not validated")
     );
     assert!(record::latest(directory.path(), &context.operation).iter().any(|result| result.scope == scope));
 

@@ -441,7 +441,8 @@ fn illegal(operation: &Operation, command: &Command) -> Rejection {
         }
         (_, C::Abandon { .. }) => Diagnostic::new(Code::HostStillNeeded, "cannot abandon a host now").with_hint(
             "A host can be abandoned once the operation is being cancelled or finished, or while a switchover \
-             cannot complete without it.",
+             cannot complete without it. The host of a pooler or balancer can be abandoned once the operation \
+             is ready for switchover.",
         ),
         (_, C::Retry { .. }) => error("only a stopped operation can be retried"),
         (_, C::Redirected { .. } | C::FailoverAdopted { .. }) => error("cannot adopt another primary now"),

@@ -195,7 +195,8 @@ impl Axis<'_> {
                 div class="comparison" {
                     @if let Some((to, [before, after])) = self.medians(first) {
                         p {
-                            "Median " strong { (chart.unit.format(before)) } " on " (self.cluster.major(to.other()))
+                            @if self.is_coarse() { "Median of each minute's worst " } @else { "Median " }
+                            strong { (chart.unit.format(before)) } " on " (self.cluster.major(to.other()))
                             " → " strong { (chart.unit.format(after)) } " on " (self.cluster.major(to))
                         }
                     }
@@ -255,6 +256,11 @@ impl Axis<'_> {
         points.iter().filter_map(segment).collect()
     }
 
+    /// Old samples are the worst of a minute, so recent ones have to be too.
+    fn is_coarse(&self) -> bool {
+        self.cluster.now.as_second() - self.from > DETAIL_SECONDS
+    }
+
     /// Before the latest switchover, back to the previous one, and since.
     fn medians(&self, series: Series) -> Option<(Side, [f64; 2])> {
         let (&(at, to), earlier) = self.moves.split_last()?;
@@ -262,10 +268,9 @@ impl Axis<'_> {
             let period = Vec::from_iter(
                 self.samples.iter().filter(|sample| from < sample.at && sample.at < until).copied(),
             );
-            // Old samples are the worst of a minute, so recent ones have to be too.
-            let is_coarse = self.cluster.now.as_second() - self.from > DETAIL_SECONDS;
-            let mut values =
-                Vec::from_iter(series.of(&merged(&period, if is_coarse { COARSE_SECONDS } else { 1 })));
+            let mut values = Vec::from_iter(
+                series.of(&merged(&period, if self.is_coarse() { COARSE_SECONDS } else { 1 })),
+            );
             values.sort_by(f64::total_cmp);
             values.get(values.len().checked_sub(1)? / 2).copied()
         };

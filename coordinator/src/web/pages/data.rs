@@ -24,6 +24,7 @@ pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     ", " (seconds(last.seconds_ago as f64)) " ago: "
                     @if open > 0 { strong class="bad" { (count(open, "table differs", "tables differ")) } }
                     @else if last.differing > 0 { (count(last.differing, "table differed and is", "tables differed and are")) " equal now" }
+                    @else if last.tables == 0 { strong { (pgleap_core::format::NOT_COMPARED) } }
                     @else { strong class="good" { "no differences" } }
                 }
                 ul class="rows" {
