@@ -125,8 +125,10 @@ async fn ddl_behind_stalled_replication_is_not_a_lasting_difference() {
     let (serving, mut client) = ready(&fixture).await;
     fixture.agents[2].inspected(fixture.facts("db1"));
     let object = Some(ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() });
-    fixture.agents[0]
-        .defines(definitions_request::State::Now, vec![Definition { object, ..Definition::default() }]);
+    fixture.agents[0].defines(
+        definitions_request::State::Now,
+        vec![Definition { object, parts: vec![Default::default()], ..Definition::default() }],
+    );
     fixture.agents[2].applies(ApplyState { database: "app".into(), disabled: true, ..ApplyState::default() });
     let error = diagnostic(&client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err());
     assert!(
