@@ -461,20 +461,13 @@ async fn slots_are_dropped_in_time_for_vacuum_to_prevent_wraparound() {
     let _disk = SmallDisk::under(&server);
     let agent = Agent::start().await;
     assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create_logical_slot(&server)).await, None);
-    // The server creates the missing file of pg_xact if the next transaction is the first one in it.
-    let skip_to = |file: u32| {
-        let data = server.node.data_dir.as_str();
-        server.run("pg_ctl", &["-D", data, "-m", "fast", "-w", "-s", "stop"]);
-        server.run("pg_resetwal", &["-x", &(file << 20).to_string(), data]);
-        server.run("pg_ctl", &["-D", data, "-l", &format!("{data}/server.log"), "-w", "-s", "start"]);
-    };
     let age_after_vacuum = || -> u32 {
         server.sql("postgres", "VACUUM FREEZE pg_class");
         let age = "SELECT age(relfrozenxid) FROM pg_class WHERE relname = 'pg_class'";
         server.sql("postgres", age).trim().parse().unwrap()
     };
 
-    skip_to(1430);
+    skip_to(&server, 1430);
     eventually("the age is reported", async || {
         agent.kept(&server.node).await.is_some_and(|kept| kept.vacuum_held_transactions > 1_499_000_000)
     })
@@ -482,7 +475,7 @@ async fn slots_are_dropped_in_time_for_vacuum_to_prevent_wraparound() {
     assert!(age_after_vacuum() > 1_499_000_000);
     assert_eq!(slots(&server), "pgleap_aaaaaa_5");
 
-    skip_to(1431);
+    skip_to(&server, 1431);
     eventually("the slot is dropped", async || slots(&server).is_empty()).await;
     eventually("the release is reported with its cause", async || {
         let released = agent.kept(&server.node).await.and_then(|kept| kept.released);
@@ -490,4 +483,28 @@ async fn slots_are_dropped_in_time_for_vacuum_to_prevent_wraparound() {
     })
     .await;
     assert!(age_after_vacuum() < 1000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wraparound_is_prevented_although_the_disk_cannot_be_measured() {
+    let server = server();
+    let agent = Agent::start().await;
+    let Kind::CreateSlots(mut create) = create_logical_slot(&server) else { unreachable!() };
+    create.node.as_mut().unwrap().data_dir.push_str("/PG_VERSION/missing");
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &Kind::CreateSlots(create)).await, None);
+    eventually("the disk is reported as unknown", async || {
+        agent.kept(&server.node).await.is_some_and(|kept| kept.size_bytes == 0 && !kept.unknown.is_empty())
+    })
+    .await;
+    assert_eq!(slots(&server), "pgleap_aaaaaa_5");
+    skip_to(&server, 1431);
+    eventually("the slot is dropped", async || slots(&server).is_empty()).await;
+}
+
+/// The server creates the missing file of pg_xact if the next transaction is the first one in it.
+fn skip_to(server: &Cluster, file: u32) {
+    let data = server.node.data_dir.as_str();
+    server.run("pg_ctl", &["-D", data, "-m", "fast", "-w", "-s", "stop"]);
+    server.run("pg_resetwal", &["-x", &(file << 20).to_string(), data]);
+    server.run("pg_ctl", &["-D", data, "-l", &format!("{data}/server.log"), "-w", "-s", "start"]);
 }

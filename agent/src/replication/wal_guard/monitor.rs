@@ -26,6 +26,8 @@ use super::{GuardedSlots, change};
 const CALM_FREE_BYTES: u64 = 8 << 30;
 /// Longest wait for a server's reply.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Passes no limit, so that only wraparound is guarded against while the disk cannot be measured.
+const UNMEASURED: Space = Space { free: u64::MAX, size: 0 };
 
 /// Operation and node.
 type Key = (String, String);
@@ -99,10 +101,19 @@ impl Task for Guard {
         let mut retained = describe(&record, &observation, &mut self.estimator, self.started.elapsed());
         retained.trailing_failure.clone_from(&self.trailing_failure.borrow());
         lock(&self.guards.observed).insert(self.key.clone(), retained);
-        let (space, reading) = observation.map_err(StepError::unspecified)?;
+        let (space, reading) = observation;
         let reading = reading.map_err(|why| StepError::new(Code::ServerDown, why))?;
         let rows = (self.guards.local_writes)(&self.key.0, &self.key.1);
-        release(&self.scope.config.state_dir, &self.key, &record, space, &reading, &rows).await?;
+        release(
+            &self.scope.config.state_dir,
+            &self.key,
+            &record,
+            space.clone().unwrap_or(UNMEASURED),
+            &reading,
+            &rows,
+        )
+        .await?;
+        space.map_err(StepError::unspecified)?;
         reading.failure.map_or(Ok(()), Err)
     }
 
@@ -121,10 +132,10 @@ impl Drop for Guard {
 }
 
 /// The state of the file system, and then that of the server.
-type Observation = Result<(Space, Result<Reading, String>), String>;
+type Observation = (Result<Space, String>, Result<Reading, String>);
 
 async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observation {
-    let space = wal_space(&record.node).await?;
+    let space = wal_space(&record.node).await;
     let query = async {
         if session.as_ref().is_none_or(|session| session.is_closed()) {
             *session = Some(sql::connect_any(&record.node).await?);
@@ -144,7 +155,7 @@ async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observ
         // The session may still be waiting for a reply that never comes.
         *session = None;
     }
-    Ok((space, read))
+    (space, read)
 }
 
 fn describe(
@@ -155,14 +166,16 @@ fn describe(
 ) -> KeptWal {
     let mut kept =
         KeptWal { node: record.node.name.clone(), released: record.released.clone(), ..KeptWal::default() };
-    let space = match observation {
-        Ok((space, _)) => *space,
+    let (space, reading) = observation;
+    kept.vacuum_held_transactions = reading.as_ref().map_or(0, |reading| max_xid_age(&reading.slots));
+    let space = match space {
+        Ok(space) => *space,
         Err(why) => return KeptWal { unknown: why.clone(), ..kept },
     };
     level(&record.guard, space).name().clone_into(&mut kept.level);
     (kept.free_bytes, kept.size_bytes) = (space.free, space.size);
-    match observation {
-        Ok((_, Ok(reading))) => {
+    match reading {
+        Ok(reading) => {
             let one = |slot: &SlotState| KeptSlot {
                 slot: slot.name.clone(),
                 database: slot.database.clone(),
@@ -174,11 +187,10 @@ fn describe(
             kept.closed = reading.role != Role::Open;
             kept.subscriber = reading.role == Role::Subscriber;
             kept.oldest_transaction_seconds = reading.oldest_transaction;
-            kept.vacuum_held_transactions = max_xid_age(&reading.slots);
             let rate = estimator.rate(at, (reading.lsn, kept.bytes), space.free);
             (kept.bytes_per_second, kept.full_in_seconds) = (rate.bytes_per_second, rate.full_in);
         }
-        Ok((_, Err(why))) | Err(why) => kept.unknown.clone_from(why),
+        Err(why) => kept.unknown.clone_from(why),
     }
     kept
 }
@@ -296,7 +308,7 @@ fn record_release(
             xid_age,
             slots: Vec::new(),
             at: now.as_secs(),
-            free_bytes: space.free,
+            free_bytes: space.free.min(space.size),
             subscriber: local_writes.is_some(),
             local_writes: local_writes.unwrap_or_default().to_vec(),
             bytes: to_drop.iter().map(|slot| slot.kept).max().unwrap_or(0),
