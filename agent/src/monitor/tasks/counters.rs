@@ -19,11 +19,13 @@ pub(super) struct Lead {
     monitored: Arc<MonitoredNode>,
     /// The connection to the publisher's agent, with the counters that it last reported.
     last: Option<(Link, Counters)>,
+    /// The publisher's position in the previous round.
+    written: Option<u64>,
 }
 
 impl Lead {
     pub fn new(monitored: Arc<MonitoredNode>) -> Lead {
-        Lead { monitored, last: None }
+        Lead { monitored, last: None, written: None }
     }
 }
 
@@ -41,7 +43,11 @@ impl Task for Lead {
         };
         let has_backlog = match monitored.sample() {
             Some(sample) => sample.lag.is_ok_and(|lag| lag.bytes > MAX_LAG_BYTES && lag.ms > MAX_LAG_MS),
-            None => link.positions().await.map(|(written, applied)| written > applied + MAX_LAG_BYTES)?,
+            None => {
+                // A busy publisher is always ahead, so only what is older than a round counts.
+                let (written, applied) = link.positions().await?;
+                self.written.replace(written).unwrap_or(written) > applied + MAX_LAG_BYTES
+            }
         };
         // Applying a backlog consumes most of the missing values anyway.
         if has_backlog {
