@@ -157,7 +157,7 @@ async fn check(hashers: Arc<Semaphore>, both: EntryPair) -> io::Result<Checked> 
             let method = Method::of(linked, here.fork, false).filter(|_| file && !primary.digest.is_empty());
             if let (None, Some(method)) = (&difference, method) {
                 checked.hashed = true;
-                let digest = hash_file(&hashers, here.file.clone(), method).await?;
+                let digest = hash_file(&hashers, here.file.clone(), method, primary.skipped_batches).await?;
                 if digest[..] != primary.digest[..] {
                     difference = Some(match method {
                         Method::Whole => "content differs from the primary's".to_owned(),

@@ -2,7 +2,7 @@
 //! memory, and never through a symbolic link.
 
 use std::fs::OpenOptions;
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Seek as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -37,8 +37,8 @@ impl Method {
     }
 }
 
-/// BLAKE3 of a file.
-pub fn digest(path: &Path, method: Method) -> io::Result<[u8; 32]> {
+/// BLAKE3 of a file, without this many batches after each one that is read.
+pub fn digest(path: &Path, method: Method, skipped_batches: u32) -> io::Result<[u8; 32]> {
     let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let mut options = OpenOptions::new();
     let mut file = options
@@ -46,7 +46,9 @@ pub fn digest(path: &Path, method: Method) -> io::Result<[u8; 32]> {
         .custom_flags(nix::fcntl::OFlag::O_NOFOLLOW.bits() | nix::fcntl::OFlag::O_NONBLOCK.bits())
         .open(path)
         .map_err(at)?;
-    let only_page = file.metadata().map_err(at)?.len() == PAGE as u64;
+    let size = file.metadata().map_err(at)?.len();
+    let only_page = size == PAGE as u64;
+    let skipped = (u64::from(skipped_batches) * (BATCH_PAGES * PAGE) as u64).min(size);
     let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; BATCH_PAGES * PAGE];
     loop {
@@ -66,6 +68,7 @@ pub fn digest(path: &Path, method: Method) -> io::Result<[u8; 32]> {
             }
         }
         hasher.update(read);
+        file.seek_relative(skipped.cast_signed()).map_err(at)?;
     }
 }
 
@@ -98,7 +101,7 @@ mod tests {
         std::fs::write(&a, &bytes).unwrap();
         bytes[last + 8] = 0xAA; // pd_checksum
         std::fs::write(&b, &bytes).unwrap();
-        let of = |path: &Path, method| digest(path, method).unwrap();
+        let of = |path: &Path, method| digest(path, method, 0).unwrap();
         assert_eq!(of(&a, Method::Pages(Fork::Main)), of(&b, Method::Pages(Fork::Main)));
         assert_ne!(of(&a, Method::Whole), of(&b, Method::Whole));
         *bytes.last_mut().unwrap() = 1;
@@ -107,11 +110,24 @@ mod tests {
     }
 
     #[test]
+    fn skipped_batches_are_spread_over_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let with_change = |batch: usize, byte| {
+            let mut bytes = vec![0; PAGE * BATCH_PAGES * 5];
+            bytes[PAGE * BATCH_PAGES * batch] = byte;
+            std::fs::write(&file, bytes).unwrap();
+            digest(file.path(), Method::Whole, 2).unwrap()
+        };
+        let unchanged = with_change(0, 0);
+        assert_eq!(Vec::from_iter((0..5).filter(|batch| with_change(*batch, 1) != unchanged)), [0, 3]);
+    }
+
+    #[test]
     fn a_symbolic_link_is_not_read() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("secret"), "x").unwrap();
         std::os::unix::fs::symlink(dir.path().join("secret"), dir.path().join("16384")).unwrap();
-        assert!(digest(&dir.path().join("16384"), Method::Whole).is_err());
+        assert!(digest(&dir.path().join("16384"), Method::Whole, 0).is_err());
     }
 
     #[test]

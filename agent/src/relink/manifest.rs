@@ -51,7 +51,7 @@ pub async fn serve_manifest(
     if request.layout_only {
         return Ok(Box::pin(tokio_stream::iter(layout(&offer).into_iter().map(Ok))));
     }
-    Ok(Box::pin(entries(offer, request.sample_percent)))
+    Ok(Box::pin(entries(offer, request)))
 }
 
 /// Where the offered directories are.
@@ -77,10 +77,13 @@ pub fn tablespace_root(oid: u32) -> String {
     format!("tblspc/{oid}")
 }
 
-fn entries(offer: Offer, percent: u32) -> impl Stream<Item = Result<ManifestEntry, Status>> + Send {
+fn entries(
+    offer: Offer,
+    request: ManifestRequest,
+) -> impl Stream<Item = Result<ManifestEntry, Status>> + Send {
     let (sender, receiver) = mpsc::channel(MAX_IN_FLIGHT);
     let listed = offer.clone();
-    let listing = tokio::task::spawn_blocking(move || list(&listed, percent, &sender));
+    let listing = tokio::task::spawn_blocking(move || list(&listed, &request, &sender));
     let hashers = Arc::new(Semaphore::new(HASH_CONCURRENCY));
     let hashed = ReceiverStream::new(receiver).map(move |listed| complete(hashers.clone(), listed));
     let end = async move {
@@ -105,19 +108,47 @@ struct Listed {
 async fn complete(hashers: Arc<Semaphore>, listed: Listed) -> Result<ManifestEntry, Status> {
     let Listed { mut entry, hash } = listed;
     if let Some((file, method)) = hash {
-        let digest = hash_file(&hashers, file, method).await;
+        let digest = hash_file(&hashers, file, method, entry.skipped_batches).await;
         entry.digest = digest.map_err(|error| Status::internal(error.to_string()))?.to_vec();
     }
     Ok(entry)
 }
 
 /// Hashes a file as soon as a permit is available.
-pub async fn hash_file(hashers: &Semaphore, file: PathBuf, method: Method) -> io::Result<[u8; 32]> {
+pub async fn hash_file(
+    hashers: &Semaphore,
+    file: PathBuf,
+    method: Method,
+    skipped_batches: u32,
+) -> io::Result<[u8; 32]> {
     let _permit = hashers.acquire().await.map_err(io::Error::other)?;
-    tokio::task::spawn_blocking(move || digest::digest(&file, method)).await.map_err(io::Error::other)?
+    tokio::task::spawn_blocking(move || digest::digest(&file, method, skipped_batches))
+        .await
+        .map_err(io::Error::other)?
 }
 
-fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Result<()> {
+impl Listed {
+    fn is_sampled(&self) -> bool {
+        matches!(self.hash, Some((_, Method::Pages(_))))
+    }
+}
+
+fn list(offer: &Offer, request: &ManifestRequest, sender: &mpsc::Sender<Listed>) -> io::Result<()> {
+    let mut sampled_bytes = 0_u64;
+    each_entry(offer, request.sample_percent, |listed| {
+        sampled_bytes += if listed.is_sampled() { listed.entry.size } else { 0 };
+        Ok(())
+    })?;
+    let skipped = sampled_bytes.saturating_sub(1).checked_div(request.sample_bytes).unwrap_or(0);
+    each_entry(offer, request.sample_percent, |mut listed| {
+        if listed.is_sampled() {
+            listed.entry.skipped_batches = u32::try_from(skipped).unwrap_or(u32::MAX);
+        }
+        sender.blocking_send(listed).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
+    })
+}
+
+fn each_entry(offer: &Offer, percent: u32, mut each: impl FnMut(Listed) -> io::Result<()>) -> io::Result<()> {
     let data = Root {
         name: "data".to_owned(),
         dir: offer.data.clone(),
@@ -140,8 +171,7 @@ fn list(offer: &Offer, percent: u32, sender: &mpsc::Sender<Listed>) -> io::Resul
             let linked_to = link_sources.of(&found)?;
             let hash =
                 method(&found, &linked_to, percent, &mut min_remaining).map(|m| (found.file.clone(), m));
-            let listed = Listed { entry: entry_of(&found, linked_to), hash };
-            sender.blocking_send(listed).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
+            each(Listed { entry: entry_of(&found, linked_to), hash })
         })?;
     }
     Ok(())
@@ -179,6 +209,7 @@ pub fn entry_of(found: &LocalEntry, linked_to: String) -> ManifestEntry {
         linked_to,
         digest: Vec::new(),
         target: found.target.clone(),
+        skipped_batches: 0,
     }
 }
 
@@ -239,6 +270,27 @@ mod tests {
         assert_eq!(share(0), 0);
         assert_eq!(share(100), 2000);
         assert!((300..500).contains(&share(20)), "{}", share(20));
+    }
+
+    #[test]
+    fn a_large_sample_is_thinned_but_copied_files_are_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let [seed, data] = ["15", "18"].map(|name| dir.path().join(name));
+        for dir in [&seed, &data] {
+            std::fs::create_dir_all(dir.join("base/5")).unwrap();
+        }
+        for path in [seed.join("base/5/16384"), data.join("base/5/1259")] {
+            std::fs::write(path, [0; 3000]).unwrap();
+        }
+        std::fs::hard_link(seed.join("base/5/16384"), data.join("base/5/16384")).unwrap();
+        let (operation, readers, wal, tablespaces, control) = Default::default();
+        let offer = Offer { operation, readers, seed, data, wal, tablespaces, control };
+        for (sample_bytes, skipped) in [(0, 0), (3000, 0), (1000, 2)] {
+            let (sender, mut receiver) = mpsc::channel(MAX_IN_FLIGHT);
+            list(&offer, &ManifestRequest { sample_bytes, ..Default::default() }, &sender).unwrap();
+            let hashed = std::iter::from_fn(|| receiver.try_recv().ok()).filter(|one| one.hash.is_some());
+            assert_eq!(Vec::from_iter(hashed.map(|one| one.entry.skipped_batches)), [0, skipped]);
+        }
     }
 
     #[test]

@@ -12,6 +12,11 @@ use tonic::{Status, Streaming};
 
 use super::offer::OfferedTablespace;
 
+/// Production retains its WAL while files are hashed, so the default sample does not grow beyond this size.
+const SAMPLE_BYTES: u64 = 1 << 30;
+/// An operator who sets a larger percentage gets all of it.
+const MAX_LIMITED_PERCENT: u32 = 5;
+
 /// How long to wait for an agent that is unreachable. It may be restarting.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time between two attempts, since there is no notification when an agent is back.
@@ -108,8 +113,13 @@ impl PrimaryAgent<'_> {
     pub async fn manifest(&self, cx: &Context, percent: u32) -> Result<Streaming<ManifestEntry>, Status> {
         let client = peer_client::connect(self.agent, self.host, &cx.tls).await;
         let mut client = client.map_err(|error| error.into_status(tonic::Code::Unavailable))?;
-        let request =
-            ManifestRequest { operation: cx.operation.clone(), sample_percent: percent, layout_only: false };
+        let sample_bytes = if percent <= MAX_LIMITED_PERCENT { SAMPLE_BYTES } else { 0 };
+        let request = ManifestRequest {
+            operation: cx.operation.clone(),
+            sample_percent: percent,
+            layout_only: false,
+            sample_bytes,
+        };
         Ok(client.manifest(request).await?.into_inner())
     }
 }
