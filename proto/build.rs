@@ -25,10 +25,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let omitted: [(&str, &[&str]); 4] = [
         (
             "Option::is_none",
-            &["CloneNode.neighbor", "CloneNode.max_rate", "PgBouncer.member", "Validate.max_snapshot_ms"],
+            &[
+                "CloneNode.neighbor",
+                "CloneNode.max_rate",
+                "PgBouncer.member",
+                "Validate.max_snapshot_ms",
+                "Analyze.stage",
+            ],
         ),
         ("String::is_empty", &[".pgleap.node.v1.Node.wal_dir", "ValidatedOutput.scope"]),
-        ("Vec::is_empty", &["TakePort.poolers", "TakePort.old_members", "Member.later"]),
+        ("Vec::is_empty", &["TakePort.poolers", "TakePort.old_members", "Member.later", "Validate.standbys"]),
         (
             "std::ops::Not::not",
             &[

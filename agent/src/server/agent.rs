@@ -134,6 +134,9 @@ impl Agent for AgentService {
                 jobs::forget(state_dir, operation);
                 let removals = [
                     readers::forget(state_dir, operation),
+                    pgleap_host::state::records::forget::<crate::step::replicate::analyze::Analysis>(
+                        state_dir, operation,
+                    ),
                     pgleap_host::state::records::forget::<crate::replication::copy::meter::MaxRate>(
                         state_dir, operation,
                     ),

@@ -51,6 +51,9 @@ pub trait Step: Send + Sync {
 /// than this agent.
 pub fn of(action: Action) -> Option<Box<dyn Step>> {
     Some(match action.kind? {
+        Kind::Analyze(params) if params.stage() == pgleap_proto::step::analyze::Stage::Full => {
+            Box::new(replicate::analyze::FullAnalyzeStep(params))
+        }
         Kind::Analyze(params) => Box::new(upgrade::analyze::AnalyzeStep(params)),
         Kind::BorrowMember(params) => Box::new(seed::borrow_member::BorrowMemberStep(params)),
         Kind::ConvertMember(params) => Box::new(retire::convert_member::ConvertMemberStep(params)),

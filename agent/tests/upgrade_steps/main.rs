@@ -221,9 +221,8 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     world.twice("collations", collations(versions)).await;
     assert_ne!(world.value(&n1.node, "app", file).await, before, "it was sorted by the old ICU");
 
-    world
-        .twice("analyze", Kind::Analyze(Analyze { node: Some(n1.node.clone()), old_major: 15, jobs: 2 }))
-        .await;
+    let analyze = Analyze { node: Some(n1.node.clone()), old_major: 15, jobs: 2, stage: None };
+    world.twice("analyze", Kind::Analyze(analyze)).await;
     let analysed =
         "SELECT (last_analyze IS NOT NULL)::text FROM pg_catalog.pg_stat_user_tables WHERE relname = 't'";
     assert_eq!(world.value(&n1.node, "app", analysed).await, "true");

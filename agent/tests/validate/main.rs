@@ -1,6 +1,7 @@
 //! Validation on real PostgreSQL: no false alarm, and nothing that differs goes unseen.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr, reason = "a test")]
 
+mod analyze;
 mod ddl;
 #[path = "../fake/mod.rs"]
 mod fake;
@@ -8,6 +9,7 @@ mod pages;
 #[path = "../postgres/mod.rs"]
 mod postgres;
 mod privileges;
+mod standbys;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -156,6 +158,22 @@ fn comparison(old: &Cluster, new: &Cluster, source: fn() -> Box<dyn Source>) -> 
         chunk_rows: CHUNK_ROWS,
         max_snapshot: Duration::from_secs(60),
         progress: Arc::default(),
+    }
+}
+
+/// Of a step on host db2.
+fn context(directory: &std::path::Path, authority: &Authority) -> Context {
+    let report = Reporter::default();
+    Context {
+        finishing: false,
+        guard: None,
+        operation: "shop-0a1b2c".into(),
+        step: "validate".into(),
+        token: FencingToken { term: 1, attempt: 1 },
+        config: Arc::new(fake::config(directory, "db2")),
+        tls: authority.issue(&directory.join("db2"), Role::Agent, "db2"),
+        jobs: Jobs::new(directory.join("jobs"), report.clone()),
+        report,
     }
 }
 
@@ -424,18 +442,7 @@ async fn validate_step_reads_old_leader_through_its_agent() {
     let address = server.address().to_string();
     let served = tokio::spawn(server.serve(std::future::pending()));
 
-    let report = Reporter::default();
-    let context = Context {
-        finishing: false,
-        guard: None,
-        operation: "shop-0a1b2c".into(),
-        step: "validate".into(),
-        token: FencingToken { term: 1, attempt: 1 },
-        config: Arc::new(fake::config(directory.path(), "db2")),
-        tls: authority.issue(&directory.path().join("db2"), Role::Agent, "db2"),
-        jobs: Jobs::new(directory.path().join("jobs"), report.clone()),
-        report,
-    };
+    let context = context(directory.path(), &authority);
     let node = |cluster: &Cluster, host: &str| Some(Node { host: host.into(), ..cluster.node.clone() });
     let params = Validate {
         node: node(&replication.new, "db2"),

@@ -70,6 +70,7 @@ features! {
     }
     13: {
         BackupManifests: "`pg_basebackup` writes a manifest.",
+        RecoveryConflictWaits: "`pg_stat_activity` shows when the replay of WAL waits for a snapshot.",
         ForcedDrop: "`DROP DATABASE … WITH (FORCE)`.",
         LeaderPid: "`pg_stat_activity.leader_pid`.",
         NullableSlotName: "`UPDATE` can set `pg_subscription.subslotname` to NULL.",

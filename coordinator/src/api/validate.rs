@@ -47,11 +47,10 @@ impl Api {
         let topology =
             comparable(operation, |kind| matches!(kind, Kind::Validate(_))).map_err(precondition)?;
         let writer = operation.traffic.writer;
-        let mut calls = vec![to_subscriber(
-            operation,
-            &topology,
-            What::Rows(rows(operation, &topology, writer, &request)),
-        )];
+        let params =
+            Validate { standbys: topology.standbys(writer), ..rows(operation, &topology, writer, &request) };
+        crate::driver::offer_standbys(&self.raft, &self.agents, "coordinator", &operation.id, &params).await;
+        let mut calls = vec![to_subscriber(operation, &topology, What::Rows(params))];
         if request.indexes {
             calls.push(indexes(operation, &topology, &request));
         }
@@ -316,6 +315,7 @@ fn rows(
         resume: request.resume,
         skips_rows: false,
         max_snapshot_ms: planned.max_snapshot_ms,
+        standbys: Vec::new(),
     }
 }
 

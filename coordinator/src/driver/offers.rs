@@ -5,14 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use pgleap_proto::agent::{NodeOffer, OfferRequest};
 use pgleap_proto::caller::Meant;
+use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp, Validate};
 use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
+use super::agents::Agents;
 use crate::explain::{explain_status, no_response};
+use crate::raft::Raft;
 use pgleap_core::plan::{OnHost, PlannedStep, Side};
 use pgleap_core::state::Operation;
 
@@ -40,14 +44,39 @@ pub(super) fn of_step(step: &PlannedStep, action: &Action) -> Vec<OnHost<Vec<Nod
         }
         _ => return Vec::new(),
     };
+    to_reader(&step.host, sources, &databases)
+}
+
+/// Lets a validation read the publisher's standbys. One attempt is enough, because it reads the primary otherwise, and
+/// reports that.
+pub(crate) async fn offer_standbys(
+    raft: &Raft,
+    agents: &Agents,
+    by: &str,
+    operation: &str,
+    params: &Validate,
+) {
+    let Some(reader) = &params.node else { return };
+    let databases = Vec::from_iter(params.slots.iter().map(|slot| slot.database.clone()));
+    let standbys = params.standbys.iter().map(|at| (&at.node, &at.agent)).collect();
+    let offered = to_reader(&reader.host, standbys, &databases);
+    join_all(offered.iter().map(|offered| Handshake { raft, agents, by }.offer(operation, offered))).await;
+}
+
+/// `sources` are nodes with their agents.
+fn to_reader(
+    reader: &str,
+    sources: Vec<(&Option<Node>, &String)>,
+    databases: &[String],
+) -> Vec<OnHost<Vec<NodeOffer>>> {
     sources
         .into_iter()
         .filter_map(|(node, agent)| {
             let offer = NodeOffer {
-                reader: step.host.clone(),
+                reader: reader.to_owned(),
                 schemas: false,
                 node: node.clone(),
-                databases: databases.clone(),
+                databases: databases.to_vec(),
             };
             Some(OnHost { host: node.as_ref()?.host.clone(), agent: agent.clone(), what: vec![offer] })
         })

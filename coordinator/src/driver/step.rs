@@ -209,6 +209,16 @@ impl StepTask {
                 }
             }
         }
+        if let Some(Kind::Validate(params)) = &action.kind {
+            offers::offer_standbys(
+                handshake.raft,
+                handshake.agents,
+                handshake.by,
+                &self.context.operation,
+                params,
+            )
+            .await;
+        }
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         for offered in offers::of_step(&self.step, action) {
             for _ in 0..OFFER_ATTEMPTS {

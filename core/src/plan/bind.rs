@@ -87,7 +87,11 @@ pub fn bind(
         }
         Some(Kind::TakePort(take)) => take.primary_port = plan.final_primary_port(),
         Some(Kind::CatchUp(catch_up)) => catch_up.slots = sources.slots()?,
-        Some(Kind::Validate(validate)) => validate.slots = sources.slots()?,
+        Some(Kind::Validate(validate)) => {
+            validate.slots = sources.slots()?;
+            validate.standbys =
+                plan.traffic_topology().map(|all| all.standbys(Side::Old)).unwrap_or_default();
+        }
         _ => {}
     }
     Ok(action)

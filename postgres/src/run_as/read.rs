@@ -15,6 +15,9 @@ use crate::sql::{Session, ident, literal};
 const LOCAL_SETTINGS: &str =
     "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
 
+const READ: &str = "RETURN QUERY EXECUTE query USING given";
+const STANDBY_SUFFIX: &str = "_rows";
+
 /// The table's owner, if it cannot read all rows.
 const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_roles r ON r.oid = relowner \
     WHERE c.oid = to_regclass($1) \
@@ -29,7 +32,7 @@ const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM p
 /// It writes only when the owner changes. It commits, because a long read with a transaction ID would block the creation
 /// of logical slots.
 pub fn create_function(name: &str, owner: &str) -> String {
-    let create = definer::temporary(name, "RETURN QUERY EXECUTE query USING given");
+    let create = definer::temporary(name, READ);
     let block = format!(
         "DECLARE name text := 'pg_temp.{name}'; owner oid := {owner}; BEGIN \
          IF owner IS NULL THEN \
@@ -49,12 +52,25 @@ pub fn set_permanent_functions(schema: &str, are_wanted: bool) -> String {
         "%2$L",
         "RETURN QUERY EXECUTE query USING low, high",
     );
+    permanent_functions(schema, &create, "", are_wanted.then_some(""))
+}
+
+/// The same for [`Reader::begin_on_standby`]: adds the function for the owner of a table, or drops all of them.
+pub fn set_standby_functions(schema: &str, table: Option<&str>) -> String {
+    let create = definer::create("%1$s(query text, given text[]) RETURNS SETOF record", "%2$L", READ);
+    permanent_functions(schema, &create, STANDBY_SUFFIX, table)
+}
+
+/// `wanted` is a table's quoted name, or empty for all tables.
+fn permanent_functions(schema: &str, create: &str, suffix: &str, wanted: Option<&str>) -> String {
     format!(
-        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {are_wanted}; \
-         SET LOCAL session_replication_role = replica;\n{}",
+        "SET LOCAL pgleap.schema = {}; SET LOCAL pgleap.wanted = {}; SET LOCAL pgleap.only_table = {}; \
+         SET LOCAL pgleap.suffix = '{suffix}'; SET LOCAL session_replication_role = replica;\n{}",
         literal(&ident(schema)),
+        wanted.is_some(),
+        literal(wanted.unwrap_or_default()),
         include_str!("read_as.sql")
-            .replace("{create}", &literal(&create))
+            .replace("{create}", &literal(create))
             .replace("{revoke_grants}", REVOKE_GRANTS)
     )
 }
@@ -68,6 +84,7 @@ pub fn for_transaction(name: &'static str, role: &str, body: &'static str) -> St
 /// One snapshot of one table. A session whose reader is dropped without [`Reader::end`] must not be used again.
 pub struct Reader<'a> {
     session: &'a Session,
+    function: String,
     /// What a query names after FROM.
     pub relation: String,
 }
@@ -100,18 +117,35 @@ impl<'a> Reader<'a> {
             relation = "pg_temp.pgleap_rows".to_owned();
         }
         session.batch_execute(&read_only).await?;
-        Ok(Reader { session, relation })
+        Ok(Reader { session, function: "pg_temp.pgleap_read".to_owned(), relation })
+    }
+
+    /// As [`Reader::begin`], with a function of [`set_standby_functions`]. The caller has checked that `own_schema` is
+    /// pgleap's. A query fails if the owner cannot read all rows.
+    pub async fn begin_on_standby(
+        session: &'a Session,
+        own_schema: &str,
+        quoted_table: &str,
+        settings: &str,
+    ) -> Result<Self, Error> {
+        session
+            .batch_execute(&format!("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {settings}"))
+            .await?;
+        let owner = "SELECT relowner FROM pg_class WHERE oid = to_regclass($1)";
+        let owner: u32 = session.query_typed_one(owner, &[(&quoted_table, Type::TEXT)]).await?.get(0);
+        let function = format!("{}.read_as_{owner}{STANDBY_SUFFIX}", ident(own_schema));
+        Ok(Reader { session, function, relation: format!("ONLY {quoted_table}") })
     }
 
     /// Runs a query whose result has these column definitions. The values are its parameter `$1`, of type `text[]`.
     pub async fn query(&self, query: &str, columns: &str, values: &[&str]) -> Result<Vec<Row>, Error> {
-        let call = format!("SELECT * FROM pg_temp.pgleap_read($1, $2) AS r({columns})");
+        let call = format!("SELECT * FROM {}($1, $2) AS r({columns})", self.function);
         self.session.query_typed(&call, &[(&query, Type::TEXT), (&values, Type::TEXT_ARRAY)]).await
     }
 
     /// As [`Reader::query`], for a result of any size.
     pub async fn stream(&self, query: &str, columns: &str) -> Result<RowStream, Error> {
-        let call = format!("SELECT * FROM pg_temp.pgleap_read($1, NULL) AS r({columns})");
+        let call = format!("SELECT * FROM {}($1, NULL) AS r({columns})", self.function);
         self.session.query_typed_raw(&call, [(query.to_owned(), Type::TEXT)]).await
     }
 

@@ -81,3 +81,30 @@ async fn apply_from_the_check_to_the_switchover() -> Result<()> {
     s.fleet.passed();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn validation_reads_standbys_in_both_directions() -> Result<()> {
+    let mut options = switching::options(&[]);
+    options.fleet.old.settings.push(("hot_standby_feedback".into(), "on".into()));
+    let mut s = Scenario::begin(options).await?;
+    let database = s.databases[0].clone();
+    let create = "CREATE TABLE wide (id uuid PRIMARY KEY, note char(750)); ALTER TABLE wide OWNER TO app; \
+        INSERT INTO wide SELECT gen_random_uuid(), '' FROM generate_series(1, 12000)";
+    s.leader(Side::Old).execute(&database, create).await?;
+    let was_read = "SELECT 1 FROM pg_statio_user_tables WHERE relname = 'wide' AND heap_blks_read + heap_blks_hit >= 2400";
+    s.prepare_for_switchover().await?;
+    s.fleet.old.nodes[1].until(&database, was_read).await?;
+
+    s.switch().await?;
+    let name = s.fleet.name.clone();
+    s.fleet.pgleap_ok(&["validate", &name]).await?;
+    s.fleet.new[1].until(&database, was_read).await?;
+    s.fleet.kill_agent("n2");
+    let text = s.fleet.pgleap_ok(&["validate", &name]).await?;
+    ensure!(text.contains("because standby n2 failed"), "{text}");
+    s.fleet.start_agent("n2").await?;
+    s.finish().await?;
+    s.nothing_is_left(Side::New).await?;
+    s.fleet.passed();
+    Ok(())
+}

@@ -152,7 +152,14 @@ impl Job {
     /// Row hashes of one cluster.
     pub async fn read(&self, role: Role, request: HashRowsRequest) -> Result<HashRowsReply, Stop> {
         let side = if role == Role::Publisher { &self.publisher } else { &self.subscriber };
-        let reply = side.hash_rows(request).await.map_err(Stop::from_read_error)?;
+        let is_lookup = !request.keys.is_empty() || !request.tids.is_empty();
+        let is_empty = request.pages.is_some_and(|pages| pages.start >= pages.end);
+        let reply = if self.pair.is_large() && !is_lookup && !is_empty {
+            side.hash_many_rows(request).await
+        } else {
+            side.hash_rows(request).await
+        };
+        let reply = reply.map_err(Stop::from_read_error)?;
         if reply.timed_out { Err(Stop::TooSlow) } else { Ok(reply) }
     }
 

@@ -29,7 +29,9 @@ const STORAGE: &str = "WITH RECURSIVE part(id) AS (SELECT reltype FROM pg_class 
       UNION SELECT unnest(ARRAY[typbasetype, typelem] \
         || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) \
         || ARRAY(SELECT rngsubtype FROM pg_range WHERE rngtypid = id)) FROM part JOIN pg_type t ON t.oid = id) \
-    SELECT concat_ws(' ', pg_relation_filepath(to_regclass($1)), left(pg_walfile_name(pg_current_wal_lsn()), 8), \
+    SELECT concat_ws(' ', pg_relation_filepath(to_regclass($1)), CASE WHEN pg_is_in_recovery() \
+          THEN (SELECT upper(lpad(to_hex(received_tli), 8, '0')) FROM pg_stat_wal_receiver) \
+          ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END, \
         (SELECT sum(hashtextextended(concat_ws(' ', e.oid, enumlabel) COLLATE \"C\", 0)) \
           FROM part JOIN pg_enum e ON enumtypid = id), \
         (SELECT sum(hashtextextended(concat_ws(' ', id, attnum, attname, atttypid) COLLATE \"C\", 0)) \
@@ -53,6 +55,11 @@ async fn storage(snapshot: &Snapshot<'_>) -> Result<Storage> {
         horizon: number("horizon"),
     };
     Ok(Storage { table, page_bytes: number("page_bytes"), next_xid: number("next_xid") })
+}
+
+/// See [`TableStorage::version`].
+pub(super) async fn version(snapshot: &Snapshot<'_>) -> Result<String> {
+    Ok(storage(snapshot).await?.table.version)
 }
 
 /// Handles a request with `pages` or `tids`.

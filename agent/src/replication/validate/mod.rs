@@ -33,6 +33,8 @@ pub mod settle;
 pub mod side;
 mod snapshot;
 mod spool;
+mod standby_read;
+pub mod standbys;
 pub mod statement;
 pub mod subscription;
 pub mod sums;

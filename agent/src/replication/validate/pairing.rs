@@ -57,7 +57,12 @@ impl Pair {
     /// Whether to read it in the order of its pages. A sample needs ranges of the key.
     pub fn suits_pages(&self, is_sample: bool) -> bool {
         let suits_key = matches!(self.strategy, Strategy::Key(_)) && (is_sample || self.is_in_key_order);
-        !suits_key && self.pages.is_some_and(|pages| pages > SMALL_TABLE_PAGES)
+        !suits_key && self.is_large()
+    }
+
+    /// Whether it matters how and where it is read.
+    pub fn is_large(&self) -> bool {
+        self.pages.is_some_and(|pages| pages > SMALL_TABLE_PAGES)
     }
 }
 

@@ -79,7 +79,7 @@ pub async fn slot_positions(
     })
 }
 
-async fn nudge(node: &Node, database: &str) -> Result<()> {
+pub(super) async fn nudge(node: &Node, database: &str) -> Result<()> {
     let session = lease::lease(node, database).await?;
     // Local: the server has to write the commit record out before it can decode it, but no standby has to
     // have it.

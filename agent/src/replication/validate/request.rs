@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::schema_of;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::state::evidence;
 use pgleap_proto::node::Node;
@@ -19,6 +21,7 @@ use super::record::{self, Progress};
 use super::run::Comparison;
 use super::scope::Scope;
 use super::side::{Local, Remote, Side, Source, Throttle};
+use super::standbys::Standbys;
 
 /// Default if the request sets no value.
 const DEFAULT_PARALLEL: u32 = 2;
@@ -55,16 +58,26 @@ impl Compare<'_> {
                 operation: self.operation.to_owned(),
                 node: subscriber.name.clone(),
             });
-            Arc::new(side)
+            side
         };
-        let publisher = side(publisher, Box::new(remote));
+        let mut publisher = side(publisher, Box::new(remote));
+        publisher.standbys = Standbys::new(schema_of(&params.subscription));
+        for standby in &params.standbys {
+            let node = required(&standby.node, "node")?;
+            // Otherwise a read could not give way to the replay of WAL.
+            if PgVersion(node.major).has(Feature::RecoveryConflictWaits) {
+                let remote = Remote::connect(&standby.agent, &node.host, self.tls).await;
+                publisher.standbys.add(node, remote.map(|remote| Box::new(remote) as _));
+            }
+        }
+        let publisher = Arc::new(publisher);
         let slots = params.slots.iter().map(|slot| (slot.database.clone(), slot.slot.clone()));
         let or = |given: u32, default: u32| if given == 0 { default } else { given };
         let is_background = progress.is_background;
         let comparison = Comparison {
             applied: Arc::new(SlotWait::new(publisher.clone(), slots)),
             publisher,
-            subscriber: side(subscriber, Box::new(Local)),
+            subscriber: Arc::new(side(subscriber, Box::new(Local))),
             subscription: Some(params.subscription.clone()),
             databases: params.slots.iter().map(|slot| slot.database.clone()).collect(),
             parallel: or(params.parallel, DEFAULT_PARALLEL) as usize,

@@ -72,6 +72,11 @@ impl Comparison {
         self.check_scope().await?;
         self.progress.flush()?;
         let compared = self.compare(report).await;
+        let note = self.publisher.end().await;
+        let compared = compared.map(|mut output| {
+            output.notes.extend(note);
+            output
+        });
         match &compared {
             Ok(output) => self.progress.end(output)?,
             // Repairing replication may change rows that were already compared.

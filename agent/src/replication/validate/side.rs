@@ -26,6 +26,7 @@ use tonic::{Response, Status};
 
 use super::limit::RateLimit;
 use super::spool::Spool;
+use super::standbys::Standbys;
 use super::{hash, located, tables};
 
 /// The parts of a long reply.
@@ -140,6 +141,8 @@ pub struct Side {
     pub node: Node,
     /// A limit that may change at any time.
     pub throttle: Option<Throttle>,
+    /// Where large tables are read, if possible.
+    pub standbys: Standbys,
     source: Box<dyn Source>,
     limit: Mutex<Limits>,
     start: Instant,
@@ -149,7 +152,7 @@ impl Side {
     /// A cluster to read at no more than this many rows a second; 0 for no limit.
     pub fn new(node: Node, source: Box<dyn Source>, rows_per_second: u64) -> Side {
         let limit = Mutex::new(Limits { rows: RateLimit::new(rows_per_second), bytes: RateLimit::new(0) });
-        Side { node, throttle: None, source, limit, start: Instant::now() }
+        Side { node, throttle: None, standbys: Standbys::default(), source, limit, start: Instant::now() }
     }
 
     /// The list of tables.
@@ -171,6 +174,21 @@ impl Side {
         Ok(reply)
     }
 
+    /// As [`Side::hash_rows`], on a standby if possible.
+    pub(super) async fn hash_many_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
+        let request = self.admit(request).await?;
+        let reply =
+            self.standbys.read(self.source.as_ref(), &request, |source, request| source.hash_rows(request));
+        let Some(reply) = Box::pin(reply).await else { return self.hash_rows(request).await };
+        self.charge(&request, &reply);
+        Ok(reply)
+    }
+
+    /// Ends the use of standbys. Returns a note for the operator.
+    pub(super) async fn end(&self) -> Option<String> {
+        self.standbys.end(&self.node, self.source.as_ref()).await
+    }
+
     /// The replies that have recently written rows, and the last reply.
     pub(super) async fn written_rows(
         &self,
@@ -178,20 +196,32 @@ impl Side {
         spool: impl Fn() -> io::Result<Spool>,
     ) -> Result<(Spool, HashRowsReply)> {
         let request = self.admit(request).await?;
-        let context = || "could not write row hashes to the state directory";
-        self.with_retries(|| async {
-            let mut rows = spool().with_context(context)?;
-            let mut replies = self.source.written_rows(request.clone()).await?;
-            while let Some(reply) = replies.try_next().await? {
-                if reply.each.is_empty() {
-                    self.charge(&request, &reply);
-                    return Ok((rows, reply));
-                }
-                rows.push(&reply).with_context(context)?;
+        let read = |source, request| self.spool_rows(source, request, spool());
+        match Box::pin(self.standbys.read(self.source.as_ref(), &request, read)).await {
+            Some(rows) => Ok(rows),
+            None => {
+                self.with_retries(|| self.spool_rows(self.source.as_ref(), request.clone(), spool())).await
             }
-            Err(StepError::unspecified("the list of written rows is incomplete"))
-        })
-        .await
+        }
+    }
+
+    async fn spool_rows(
+        &self,
+        source: &dyn Source,
+        request: HashRowsRequest,
+        spool: io::Result<Spool>,
+    ) -> Result<(Spool, HashRowsReply)> {
+        let context = || "could not write row hashes to the state directory";
+        let mut rows = spool.with_context(context)?;
+        let mut replies = source.written_rows(request.clone()).await?;
+        while let Some(reply) = replies.try_next().await? {
+            if reply.each.is_empty() {
+                self.charge(&request, &reply);
+                return Ok((rows, reply));
+            }
+            rows.push(&reply).with_context(context)?;
+        }
+        Err(StepError::unspecified("the list of written rows is incomplete"))
     }
 
     /// Waits for as long as the limits require, and completes the request.

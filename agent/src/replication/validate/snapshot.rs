@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use pgleap_postgres::lease::lease;
 use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_proto::agent::standby_read::Stage;
 use pgleap_proto::agent::{HashRowsReply, HashRowsRequest};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext, required};
@@ -14,15 +15,21 @@ use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
+use super::{located, positions, standby_read};
+
 /// About the longest time for which a statement waits for a reader's lock.
 const WAITER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// A standby does not show for whose snapshot or buffer pin its replay waits.
 const WAITERS: &str = "SELECT FROM pg_stat_activity \
-    WHERE CASE WHEN wait_event = 'relation' THEN $1 = ANY (pg_blocking_pids(pid)) END LIMIT 1";
+    WHERE CASE WHEN wait_event = 'relation' THEN $1 = ANY (pg_blocking_pids(pid)) \
+      WHEN backend_type = 'startup' THEN wait_event ~ '^(RecoveryConflict|Buffer(Pin|Cleanup))' END LIMIT 1";
 
 /// Every commit in the snapshot ends at or before `lsn`. That is the insert position, because a commit can be visible
 /// before its record is written out. `missed` counts the bytes of the table that were not in shared buffers.
-const STATE: &str = "SELECT pg_current_wal_insert_lsn()::text AS lsn, pg_backend_pid() AS pid, \
+const STATE: &str = "SELECT CASE WHEN pg_is_in_recovery() \
+        THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
+        ELSE pg_current_wal_insert_lsn() END::text AS lsn, pg_backend_pid() AS pid, \
       coalesce(sum(pg_stat_get_xact_blocks_fetched(id) - pg_stat_get_xact_blocks_hit(id)), 0)::int8 \
         * current_setting('block_size')::int8 AS missed \
     FROM pg_class, unnest(ARRAY[oid, reltoastrelid]) AS id WHERE oid = to_regclass($1)";
@@ -54,6 +61,13 @@ pub async fn read(
         )
     };
     let name = format!("{}.{}", ident(schema), ident(table));
+    let at = |stage| request.standby.as_ref().filter(|read| read.stage() == stage);
+    if let Some(read) = at(Stage::End) {
+        return standby_read::set_functions(request, read, None).await.map(|()| HashRowsReply::default());
+    }
+    if let Some(read) = at(Stage::Prepare) {
+        standby_read::set_functions(request, read, Some(&name)).await?;
+    }
     let limit = request.timeout_ms.min(i32::MAX.unsigned_abs().into());
     // The lock precedes the snapshot, in which a table that was rewritten later would be empty. The server's timeouts
     // take effect if the agent hangs.
@@ -63,10 +77,24 @@ pub async fn read(
     );
     // An early return drops the lease, which cancels its statement.
     let session = lease(node, database).await?;
-    let reader = Reader::begin(&session, schema, table, &settings).await.with_context(context)?;
+    let reader = match at(Stage::Read) {
+        Some(read) => {
+            standby_read::wait_for_replay(&session, read).await?;
+            Reader::begin_on_standby(&session, &read.schema, &name, &settings).await
+        }
+        None => Reader::begin(&session, schema, table, &settings).await,
+    };
+    let reader = reader.with_context(context)?;
     let deadline = sleep(Duration::from_millis(limit - limit / 20));
     let snapshot = Snapshot { session: &session, reader, request, name };
     let before = snapshot.describe(STATE).await.with_context(context)?;
+    if let Some(read) = at(Stage::Read)
+        && located::version(&snapshot).await? != read.version
+    {
+        return Err(StepError::unspecified(
+            "the table was altered, or the node does not stream from the primary",
+        ));
+    }
     let reply = tokio::select! {
         biased;
         () = deadline, if limit > 0 => return Ok(HashRowsReply { timed_out: true, ..Default::default() }),
@@ -77,6 +105,10 @@ pub async fn read(
     let after = snapshot.describe(STATE).await.with_context(context)?;
     snapshot.reader.end().await.with_context(context)?;
     session.release();
+    if at(Stage::Prepare).is_some() {
+        // An idle primary would not flush its WAL up to the position for which the standby waits.
+        positions::nudge(node, database).await?;
+    }
     reply.lsn = sql::lsn(&before, "lsn")?.0;
     reply.bytes_read = reply.bytes_read.max(after.get::<_, i64>("missed").abs_diff(before.get("missed")));
     Ok(reply)
@@ -97,8 +129,10 @@ async fn fail_when_blocking(node: &Node, database: &str, pid: i32) -> Result<Inf
         let waiters = session.query_typed(WAITERS, &[(&pid, Type::INT4)]).await;
         session.release();
         if !waiters.with_context(|| "could not list the waiting statements")?.is_empty() {
-            return Err(StepError::unspecified("another statement needs to lock the table")
-                .with_sqlstate(&SqlState::LOCK_NOT_AVAILABLE));
+            return Err(StepError::unspecified(
+                "another statement needs to lock the table, or the replay of WAL is waiting",
+            )
+            .with_sqlstate(&SqlState::LOCK_NOT_AVAILABLE));
         }
     }
 }

@@ -1,10 +1,7 @@
-//! Analyze: gathers planner statistics of the new cluster by `vacuumdb`, in the way that the majors need.
+//! Analyze: gathers planner statistics of the new cluster by `vacuumdb`, before any change is applied.
 //!
-//! `pg_upgrade` to 18 transfers most statistics. So this step first gathers only the missing ones, in stages,
-//! and then analyses everything once: cumulative statistics, by which autovacuum decides, are never
-//! transferred (pg_upgrade manual, "Statistics"). Before 18 `pg_upgrade` transfers no statistics, and the
-//! step gathers everything in stages. A move has the statistics in its files, and the step gathers them once:
-//! text may sort differently on this host, and the cumulative statistics are gone as well.
+//! Production retains its WAL meanwhile, so only minimal statistics are gathered, and only where there are none.
+//! [`crate::step::replicate::analyze`] gathers the rest. Plans of 0.3 and earlier lack that step and do all the work here.
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
@@ -32,10 +29,13 @@ struct Run {
 }
 
 /// The runs that these majors need, in order.
-fn runs(old_major: u32, new_major: u32) -> &'static [Run] {
-    if old_major == new_major {
+fn runs(old_major: u32, new_major: u32, is_minimal: bool) -> &'static [Run] {
+    let has_statistics = PgVersion(new_major).has(Feature::DumpedStatistics);
+    if is_minimal && has_statistics {
+        &[Run { job: "missing", options: &["--analyze-only", "--missing-stats-only"], passes: 1 }]
+    } else if is_minimal || old_major == new_major {
         &[Run { job: "all", options: &["--analyze-only"], passes: 1 }]
-    } else if PgVersion(new_major).has(Feature::DumpedStatistics) {
+    } else if has_statistics {
         &[
             Run { job: "missing", options: &["--analyze-in-stages", "--missing-stats-only"], passes: 3 },
             Run { job: "all", options: &["--analyze-only"], passes: 1 },
@@ -45,7 +45,8 @@ fn runs(old_major: u32, new_major: u32) -> &'static [Run] {
     }
 }
 
-fn command(node: &Node, run: &Run, jobs: u32) -> Program {
+fn command(node: &Node, run: &Run, jobs: u32, is_minimal: bool) -> Program {
+    let target = if is_minimal { " -c default_statistics_target=1" } else { "" };
     let (port, jobs) = (pgleap_postgres::LocalHost::of(node).port().to_string(), jobs.max(1).to_string());
     program(node, "vacuumdb")
         .args(["--all", "--verbose", "--jobs", &jobs])
@@ -55,7 +56,7 @@ fn command(node: &Node, run: &Run, jobs: u32) -> Program {
         // messages. Synchronous standbys may not exist yet.
         .env(
             "PGOPTIONS",
-            "-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local",
+            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local{target}"),
         )
 }
 
@@ -63,7 +64,7 @@ fn command(node: &Node, run: &Run, jobs: u32) -> Program {
 impl Step for AnalyzeStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let node = required(&self.0.node, "node")?;
-        for run in runs(self.0.old_major, node.major) {
+        for run in runs(self.0.old_major, node.major, self.0.stage.is_some()) {
             if cx.jobs.status(run.job)? != JobStatus::Exited(0) {
                 return Ok(Probe::Ready);
             }
@@ -73,8 +74,8 @@ impl Step for AnalyzeStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
-        let tables = tables(node).await?;
-        for run in runs(self.0.old_major, node.major) {
+        let tables: u64 = tables(node).await?.iter().map(|(_, tables)| tables.len() as u64).sum();
+        for run in runs(self.0.old_major, node.major, self.0.stage.is_some()) {
             if cx.jobs.status(run.job)? == JobStatus::Exited(0) {
                 continue;
             }
@@ -86,7 +87,8 @@ impl Step for AnalyzeStep {
                     cx.report.progress(done, total, "tables", table);
                 }
             };
-            let outcome = cx.jobs.run_observed(run.job, &command(node, run, self.0.jobs), &mut observe).await;
+            let command = command(node, run, self.0.jobs, self.0.stage.is_some());
+            let outcome = cx.jobs.run_observed(run.job, &command, &mut observe).await;
             outcome.map_err(|error| crate::step::with_program_code(error, Code::AnalyzeFailed))?;
         }
         Ok(())
@@ -102,23 +104,22 @@ impl Step for AnalyzeStep {
     }
 }
 
-/// Number of relations that `vacuumdb` will process in all databases: the kinds that ANALYZE takes
-/// (vacuumdb.c, retrieve_objects).
-async fn tables(node: &Node) -> Result<u64> {
-    let context = || format!("could not count the tables of node {}", node.name);
+/// Each database with the relations that `vacuumdb` processes (vacuumdb.c, retrieve_objects), the largest first.
+pub(in crate::step) async fn tables(node: &Node) -> Result<Vec<(String, Vec<u32>)>> {
+    let context = || format!("could not list the tables of node {}", node.name);
     let databases =
         "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2";
-    let relations =
-        "SELECT count(*) FROM pg_catalog.pg_class WHERE relkind IN ('r', 'm') AND relpersistence <> 't'";
+    let relations = "SELECT ARRAY(SELECT oid FROM pg_catalog.pg_class \
+        WHERE relkind IN ('r', 'm') AND relpersistence <> 't' ORDER BY relpages DESC)";
     let rows = sql::connect_any(node).await?.query(databases, &[]).await.with_context(context)?;
-    let mut total = 0;
+    let mut all = Vec::new();
     for row in rows {
         let database: String = row.try_get(0).with_context(context)?;
         let row =
             sql::connect(node, &database).await?.query_one(relations, &[]).await.with_context(context)?;
-        total += u64::try_from(row.try_get::<_, i64>(0).with_context(context)?).unwrap_or(0);
+        all.push((database, row.try_get(0).with_context(context)?));
     }
-    Ok(total)
+    Ok(all)
 }
 
 #[cfg(test)]
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn eighteen_needs_two_runs_and_earlier_majors_one() {
         let options =
-            |old, major| runs(old, major).iter().map(|run| run.options.join(" ")).collect::<Vec<_>>();
+            |old, major| runs(old, major, false).iter().map(|run| run.options.join(" ")).collect::<Vec<_>>();
         assert_eq!(options(15, 18), ["--analyze-in-stages --missing-stats-only", "--analyze-only"]);
         assert_eq!(options(17, 17), ["--analyze-only"]);
         assert_eq!(options(15, 17), ["--analyze-in-stages"]);
@@ -138,7 +139,7 @@ mod tests {
     fn connects_through_the_unix_socket() {
         let node =
             Node { socket_dir: "/s".into(), port: 6001, superuser: "postgres".into(), ..Default::default() };
-        let args = command(&node, &runs(15, 18)[1], 0).args.join(" ");
+        let args = command(&node, &runs(15, 18, false)[1], 0, false).args.join(" ");
         assert!(args.contains("--host /s --port 6001 --username postgres --no-password"), "{args}");
         assert!(args.contains("--jobs 1") && args.contains("--all"), "{args}");
     }

@@ -3,6 +3,7 @@
 use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::step::analyze::Stage;
 use pgleap_proto::step::{
     Action, Analyze, CloneNode, CreateMarker, CreatePhysicalSlot, DatabaseCollations, DropPhysicalSlot,
     EnableChecksums, FenceNode, HandOver, HandOverReplica, OfferFiles, RefreshCollations, Relink,
@@ -168,10 +169,19 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
 }
 
 pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    analysis(draft, node, Stage::Minimal)
+}
+
+pub(in crate::plan) fn analyze_fully(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    analysis(draft, node, Stage::Full)
+}
+
+fn analysis(draft: &Draft<'_>, node: &NewNodeSpec, stage: Stage) -> Action {
     of(Kind::Analyze(Analyze {
+        stage: Some(stage.into()),
         node: Some(draft.cluster.served_node(node)),
         // One pass suffices, as in a move.
-        old_major: if draft.cluster.copy.is_some() {
+        old_major: if draft.cluster.copy.is_some() || stage == Stage::Full {
             draft.cluster.new.version
         } else {
             draft.cluster.old.version

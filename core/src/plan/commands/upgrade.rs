@@ -213,26 +213,25 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
 }
 
 pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
+    // Since 18 pg_upgrade transfers statistics, except extended ones (pgupgrade.sgml, "Statistics").
+    let has_statistics = PgVersion(draft.cluster.new.version).has(Feature::DumpedStatistics);
+    let missing = if has_statistics { " --missing-stats-only" } else { "" };
+    vec![format!(
+        "PGOPTIONS='-c default_statistics_target=1' {}{missing}",
+        analyze_fully(draft, node).concat()
+    )]
+}
+
+pub(in crate::plan) fn analyze_fully(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
-    let vacuumdb = format!(
-        "{} -h {} -p {} -U {} --all --jobs={}",
+    vec![format!(
+        "{} -h {} -p {} -U {} --all --jobs={} --analyze-only",
         program(&new, "vacuumdb"),
         sh(&new.socket_dir),
         new.port,
         sh(&new.superuser),
         draft.jobs
-    );
-    // Since 18 pg_upgrade transfers statistics, except extended ones (pgupgrade.sgml, "Statistics").
-    if draft.cluster.is_move() {
-        vec![format!("{vacuumdb} --analyze-only")]
-    } else if PgVersion(new.major).has(Feature::DumpedStatistics) {
-        vec![
-            format!("{vacuumdb} --analyze-in-stages --missing-stats-only"),
-            format!("{vacuumdb} --analyze-only"),
-        ]
-    } else {
-        vec![format!("{vacuumdb} --analyze-in-stages")]
-    }
+    )]
 }
 
 /// The longest directory that contains both paths. The fleet file's rules make sure that it is not `/`.

@@ -1,4 +1,4 @@
-//! Steps of the replicate phase: enable the subscriptions, catch up, and validate the rows.
+//! Steps of the replicate phase: enable the subscriptions, catch up, analyze, and validate the rows.
 
 use super::After::Leader as OfLeader;
 use super::Each::Leader;
@@ -57,13 +57,27 @@ pub(super) static ROWS: &[Row] = &[
     },
     Row {
         phase: Replicate,
+        name: "analyze",
+        each: Leader,
+        at: At::NewLeader,
+        title: "Collect full planner statistics on {node}",
+        undo: None,
+        waits_for: None,
+        after: &[OfLeader(Replicate, "catch_up")],
+        finish: Finish::Keep,
+        methods: Method::ALL,
+        action: Builder::New(action::analyze_fully),
+        commands: Builder::New(commands::upgrade::analyze_fully),
+    },
+    Row {
+        phase: Replicate,
         name: "validate",
         each: Leader,
         at: At::NewLeader,
         title: "Compare the rows of {old} and {node}",
         undo: None,
         waits_for: Some("differing chunks to match once replication has caught up"),
-        after: &[OfLeader(Replicate, "catch_up")],
+        after: &[OfLeader(Replicate, "catch_up"), OfLeader(Replicate, "analyze")],
         finish: Finish::Keep,
         methods: Method::ALL,
         action: Builder::New(action::validate),

@@ -298,7 +298,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "analyze",
         each: Leader,
         at: At::NewLeader,
-        title: "Collect planner statistics on {node}",
+        title: "Collect minimal planner statistics on {node}",
         undo: None,
         waits_for: None,
         after: &[OfLeader(Upgrade, "refresh_collations")],

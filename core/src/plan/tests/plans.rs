@@ -7,7 +7,7 @@ use super::*;
 use crate::plan::table::{Each, rows};
 
 /// Steps that leave nothing of their own behind. All others must describe how they are undone.
-const STEPS_WITHOUT_UNDO: [&str; 15] = [
+const STEPS_WITHOUT_UNDO: [&str; 16] = [
     "check.rehearse",
     "seed.check_upgrade",
     "convert.clean_promoted",
@@ -20,6 +20,7 @@ const STEPS_WITHOUT_UNDO: [&str; 15] = [
     "upgrade.refresh_collations",
     "upgrade.analyze",
     "replicate.catch_up",
+    "replicate.analyze",
     "replicate.validate",
     "retire.stop_old",
     "retire.stop_new",
@@ -96,6 +97,8 @@ proptest! {
             ("upgrade.start_leader", "replicate.subscribe"),
             ("upgrade.update_extensions", "replicate.subscribe"),
             ("replicate.subscribe", "replicate.enable_subscriptions"),
+            ("replicate.enable_subscriptions", "replicate.analyze"),
+            ("replicate.analyze", "replicate.validate"),
             ("replicate.catch_up", "replicate.validate"),
             ("convert.publish", "convert.create_marker"),
             ("convert.create_marker", "convert.halt_standby"),
