@@ -6,6 +6,7 @@ use super::*;
 
 /// Each table has 1200 pages. Planning a query of `random` calls the function `guard`.
 const TABLES: &str = "CREATE SCHEMA tag; CREATE FUNCTION tag.send_definition() RETURNS int RETURN 0;
+    CREATE FUNCTION tag.drop_reader_roles() RETURNS int RETURN 0;
     CREATE ROLE app; GRANT ALL ON SCHEMA public TO app; SET ROLE app;
     CREATE FUNCTION guard() RETURNS int IMMUTABLE LANGUAGE plpgsql AS
       $$ BEGIN ASSERT current_user <> 'postgres' OR NOT pg_is_in_recovery(); RETURN 0; END $$;

@@ -261,7 +261,10 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
     }
     let step = operation.plan.steps.iter().find(|step| step.action.kind.as_ref().is_some_and(from));
     let done = |id: &String| operation.steps.get(id).is_some_and(|record| record.state == StepState::Done);
-    if step.is_some_and(|step| step.after.iter().all(done)) {
+    let is_analysis = |id: &str| {
+        operation.plan.step(id).is_some_and(|step| matches!(step.action.kind, Some(Kind::Analyze(_))))
+    };
+    if step.is_some_and(|step| step.after.iter().all(|id| done(id) || is_analysis(id))) {
         return Ok(topology);
     }
     Err(error(format!("the new cluster of \"{cluster}\" does not replicate from the old one yet"))

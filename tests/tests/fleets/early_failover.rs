@@ -15,6 +15,7 @@ use serde_json::json;
 
 test_each!(survives;
     old_during_pg_upgrade: (Side::Old, "upgrade.upgrade"),
+    old_during_analyze: (Side::Old, "replicate.analyze"),
     old_during_validation: (Side::Old, "replicate.validate"),
     new_during_analyze: (Side::New, "upgrade.analyze"),
     new_after_reverse_slots: (Side::New, "route.create_slots"),

@@ -57,9 +57,8 @@ async fn storage(snapshot: &Snapshot<'_>) -> Result<Storage> {
     Ok(Storage { table, page_bytes: number("page_bytes"), next_xid: number("next_xid") })
 }
 
-/// See [`TableStorage::version`].
-pub(super) async fn version(snapshot: &Snapshot<'_>) -> Result<String> {
-    Ok(storage(snapshot).await?.table.version)
+pub(super) async fn table_storage(snapshot: &Snapshot<'_>) -> Result<TableStorage> {
+    Ok(storage(snapshot).await?.table)
 }
 
 /// Handles a request with `pages` or `tids`.

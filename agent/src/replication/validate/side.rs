@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::state::records::{self, Record};
 use pgleap_proto::agent::peer_client::PeerClient;
@@ -177,9 +177,10 @@ impl Side {
     /// As [`Side::hash_rows`], on a standby if possible.
     pub(super) async fn hash_many_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
         let request = self.admit(request).await?;
-        let reply =
-            self.standbys.read(self.source.as_ref(), &request, |source, request| source.hash_rows(request));
-        let Some(reply) = Box::pin(reply).await else { return self.hash_rows(request).await };
+        let reply = self.standbys.read(self.source.as_ref(), &request, |source, request| {
+            source.hash_rows(request).map_ok(|reply| ((), reply))
+        });
+        let Some(((), reply)) = Box::pin(reply).await else { return self.hash_rows(request).await };
         self.charge(&request, &reply);
         Ok(reply)
     }

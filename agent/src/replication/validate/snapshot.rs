@@ -88,8 +88,9 @@ pub async fn read(
     let deadline = sleep(Duration::from_millis(limit - limit / 20));
     let snapshot = Snapshot { session: &session, reader, request, name };
     let before = snapshot.describe(STATE).await.with_context(context)?;
+    let mut storage = None;
     if let Some(read) = at(Stage::Read)
-        && located::version(&snapshot).await? != read.version
+        && storage.insert(located::table_storage(&snapshot).await?).version != read.version
     {
         return Err(StepError::unspecified(
             "the table was altered, or the node does not stream from the primary",
@@ -108,6 +109,9 @@ pub async fn read(
     if at(Stage::Prepare).is_some() {
         // An idle primary would not flush its WAL up to the position for which the standby waits.
         positions::nudge(node, database).await?;
+    }
+    if request.written_since == 0 {
+        reply.storage = reply.storage.or(storage);
     }
     reply.lsn = sql::lsn(&before, "lsn")?.0;
     reply.bytes_read = reply.bytes_read.max(after.get::<_, i64>("missed").abs_diff(before.get("missed")));

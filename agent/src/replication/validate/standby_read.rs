@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgleap_postgres::ddl;
 use pgleap_postgres::lease::lease;
 use pgleap_postgres::run_as::read::set_standby_functions;
-use pgleap_postgres::sql::Session;
+use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::{HashRowsRequest, StandbyRead};
 use pgleap_system::error::{Result, StepError, WithContext, required};
@@ -51,8 +51,16 @@ pub async fn wait_for_replay(session: &Session, read: &StandbyRead) -> Result<()
 
 /// The caller names the schema, and a superuser calls its functions.
 async fn check_schema(session: &Session, read: &StandbyRead) -> Result<()> {
-    if ddl::is_trusted(session, &read.schema).await? {
+    // Without this function, which older versions lack, an interrupted validation would leave roles behind.
+    let cleanup = format!("{}.drop_reader_roles", ident(&read.schema));
+    let cleanup = session.execute("SELECT WHERE to_regproc($1) IS NOT NULL", &[&cleanup]).await;
+    if cleanup.with_context(|| "could not look up a function")? > 0
+        && ddl::is_trusted(session, &read.schema).await?
+    {
         return Ok(());
     }
-    Err(StepError::unspecified(format!("pgleap's functions are not installed in schema \"{}\"", read.schema)))
+    Err(StepError::unspecified(format!(
+        "pgleap's current functions are not installed in schema \"{}\"",
+        read.schema
+    )))
 }

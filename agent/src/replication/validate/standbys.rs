@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pgleap_host::task::lock;
 use pgleap_proto::agent::standby_read::Stage;
-use pgleap_proto::agent::{HashRowsRequest, PageRange, StandbyRead};
+use pgleap_proto::agent::{HashRowsReply, HashRowsRequest, PageRange, StandbyRead};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, required};
 use tokio::time::{Instant, timeout};
@@ -54,12 +54,12 @@ impl Standbys {
     }
 
     /// Has `read` send the primary's request to a standby. `None`: none has served it.
-    pub(super) async fn read<'a, T, F: Future<Output = Result<T>>>(
+    pub(super) async fn read<'a, T, F: Future<Output = Result<(T, HashRowsReply)>>>(
         &'a self,
         primary: &dyn Source,
         request: &HashRowsRequest,
         read: impl Fn(&'a dyn Source, HashRowsRequest) -> F,
-    ) -> Option<T> {
+    ) -> Option<(T, HashRowsReply)> {
         lock(&self.state).reads += 1;
         for (node, source) in &self.all {
             let started = Instant::now();
@@ -76,7 +76,11 @@ impl Standbys {
             };
             let error = match timeout(Duration::from_millis(request.timeout_ms) + READ_MARGIN, outcome).await
             {
-                Ok(Ok(reply)) => return Some(reply),
+                Ok(Ok(read)) if read.1.storage.is_some() => return Some(read),
+                // An older agent would not have waited for the replay.
+                Ok(Ok(_)) => {
+                    StepError::unspecified("the read took too long, or the agent is of an earlier release")
+                }
                 Ok(Err(error)) => error,
                 Err(_) => StepError::unspecified("the node does not respond"),
             };

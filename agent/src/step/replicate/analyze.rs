@@ -9,13 +9,17 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use futures::future::try_join_all;
-use pgleap_host::state::records::{self, Record};
+use pgleap_host::state::records::{self, CatchingUp, Record};
 use pgleap_postgres::sql::{self, Session};
+use pgleap_proto::node::Node;
 use pgleap_proto::step::{Analyze, Output};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext, required};
 use tokio_postgres::error::SqlState;
 
+use crate::replication::continuity::is_publisher;
+use crate::replication::resync::Resync;
+use crate::replication::validate::request::Compare;
 use crate::step::upgrade::analyze::tables;
 use crate::step::{Probe, Step};
 
@@ -56,21 +60,16 @@ impl Step for FullAnalyzeStep {
             records::save(&cx.config.state_dir, &cx.operation, &node.name, &Analysis { since, is_done })
         };
         save(false)?;
-        let databases = tables(node).await?;
-        let total = databases.iter().map(|(_, tables)| tables.len() as u64).sum();
-        let done = AtomicU64::new(0);
-        for (database, tables) in &databases {
-            let next = AtomicUsize::new(0);
-            let worker = |_| async {
-                let session = sql::connect(node, database).await?;
-                session.batch_execute(SETTINGS).await.with_context(|| "could not prepare a session")?;
-                while let Some(table) = tables.get(next.fetch_add(1, Relaxed)) {
-                    analyze(&session, database, *table, since).await?;
-                    cx.report.progress(done.fetch_add(1, Relaxed) + 1, total, "tables", database);
-                }
-                Ok::<_, StepError>(())
-            };
-            try_join_all((0..self.0.jobs.max(1)).map(worker)).await.with_code(Code::AnalyzeFailed)?;
+        let repairs = async {
+            // The publisher may have failed over, which does not repeat this step.
+            if let Err(error) = Box::pin(repair_gaps(cx, node)).await {
+                cx.report.log("pgleap", format!("leaving gaps to the next step: {error}"));
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            analyzed = analyze_all(cx, node, self.0.jobs, since) => analyzed?,
+            () = repairs => {}
         }
         save(true)
     }
@@ -82,6 +81,43 @@ impl Step for FullAnalyzeStep {
     async fn undo(&self, cx: &Context) -> Result<()> {
         records::forget::<Analysis>(&cx.config.state_dir, &cx.operation)
     }
+}
+
+/// No task does this before the phase route, and replicated DDL waits for it.
+async fn repair_gaps(cx: &Context, node: &Node) -> Result<()> {
+    let Some(CatchingUp(params)) = records::load(&cx.config.state_dir, &cx.operation, &node.name)? else {
+        return Ok(());
+    };
+    let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
+    let resync = Resync { compare, params: &params };
+    loop {
+        resync.until_gap().await?;
+        // After a failover, the step catch_up runs again and does this.
+        if !is_publisher(&cx.config.state_dir, &cx.operation, &params) {
+            return Ok(());
+        }
+        resync.repair_gaps().await?;
+    }
+}
+
+async fn analyze_all(cx: &Context, node: &Node, jobs: u32, since: SystemTime) -> Result<()> {
+    let databases = tables(node).await?;
+    let total = databases.iter().map(|(_, tables)| tables.len() as u64).sum();
+    let done = AtomicU64::new(0);
+    for (database, tables) in &databases {
+        let next = AtomicUsize::new(0);
+        let worker = |_| async {
+            let session = sql::connect(node, database).await?;
+            session.batch_execute(SETTINGS).await.with_context(|| "could not prepare a session")?;
+            while let Some(table) = tables.get(next.fetch_add(1, Relaxed)) {
+                analyze(&session, database, *table, since).await?;
+                cx.report.progress(done.fetch_add(1, Relaxed) + 1, total, "tables", database);
+            }
+            Ok::<_, StepError>(())
+        };
+        try_join_all((0..jobs.max(1)).map(worker)).await.with_code(Code::AnalyzeFailed)?;
+    }
+    Ok(())
 }
 
 /// Follows the table through renames, and skips it if it was dropped.
