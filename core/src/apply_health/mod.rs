@@ -36,6 +36,8 @@ const CERTAIN_MS: u64 = 6_000;
 /// a gap. That is a failure only if it lasts.
 const OWN_WAITS: [&str; 3] =
     ["is waiting until the streams", "is waiting for an index build", "is waiting for the DDL of a gap"];
+/// The same after a restart of the server, until the agent has checked the position and restored the password file.
+const PERMIT_WAIT: &str = "fe_sendauth: no password supplied";
 const OWN_WAIT_MS: u64 = 45_000;
 /// The heartbeat is written once a second, and agents poll twice a second. So a change that is applied
 /// immediately is observed within this time.
@@ -256,9 +258,11 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let hint = format!("Fix the cause, and then run on {name}, in database \"{database}\": {enable};");
         found.push(problem(Kind::Disabled, Code::ReplicationDisabled, message, log_lines().collect(), hint));
     } else if (1..OWN_WAIT_MS).contains(&state.failing_ms)
-        && OWN_WAITS.iter().any(|wait| reason.contains(wait))
+        && OWN_WAITS.iter().chain([&PERMIT_WAIT]).any(|wait| reason.contains(wait))
     {
-        let message = format!("{name} is preparing to apply DDL of the {writer} cluster");
+        let action =
+            if reason.contains(PERMIT_WAIT) { "reconnecting to" } else { "preparing to apply DDL of" };
+        let message = format!("{name} is {action} the {writer} cluster");
         let hint = "Wait until it has caught up.".to_owned();
         found.push(problem(Kind::Slow, Code::SubscriberLagging, message, vec![reason], hint));
     } else if state.failing_ms > 0 {

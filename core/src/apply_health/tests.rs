@@ -217,6 +217,7 @@ fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
 fn worker_that_waits_for_the_agent_needs_attention_only_if_that_lasts() {
     for error in [
         "ERROR: pgleap: this change is waiting until the streams have been folded into one",
+        "ERROR: could not connect to the publisher: fe_sendauth: no password supplied",
         "ERROR: pgleap: CREATE TABLE is waiting for the DDL of a gap in replication",
         "ERROR: pgleap: ALTER TABLE is waiting for an index build: index \"i\" does not exist",
     ] {
