@@ -18,7 +18,18 @@ use crate::scenario;
 const INSERT: &str = "INSERT INTO t (v) VALUES ('row')";
 
 async fn pair() -> Pair {
-    let server = |name: &str, major: u32| server_with(name, major, "wal_retrieve_retry_interval = 100ms");
+    let server = |name: &str, major: u32| {
+        let server = server_with(name, major, "wal_retrieve_retry_interval = 100ms");
+        // Like preallocated segments, and so many that one comes first in the directory.
+        for segment in 0..=u8::MAX {
+            std::fs::write(
+                format!("{}/pg_wal/00000001000000FF{segment:08X}", server.node.data_dir),
+                [0; 8192],
+            )
+            .unwrap();
+        }
+        server
+    };
     with_subscription_owner(Pair::over(server("old", 15), server("new", 18), &["app"], SCHEMA).await)
 }
 

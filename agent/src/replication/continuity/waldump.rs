@@ -39,23 +39,31 @@ impl Wal<'_> {
                 each(Record(line));
             }
         };
-        self.program(range)?.each_line(line).await
+        self.program(range).await?.each_line(line).await
     }
 
     /// The commits of replicated transactions.
     pub async fn commits(&self, range: Range<Lsn>, mut each: impl FnMut(Commit)) -> Result<()> {
         // It prints nothing while it reads a large transaction.
-        let program = self.program(range)?.arg("--rmgr=Transaction").within(Duration::MAX);
+        let program = self.program(range).await?.arg("--rmgr=Transaction").within(Duration::MAX);
         program.each_line(|line| Record(line).commit().into_iter().for_each(&mut each)).await
     }
 
-    fn program(&self, range: Range<Lsn>) -> Result<Program> {
+    /// Without the names of files, `pg_waldump` takes the segment size from any one, and fails if that is preallocated.
+    async fn program(&self, range: Range<Lsn>) -> Result<Program> {
         let host = self.node.local_host()?;
+        let size = "SELECT pg_size_bytes(current_setting('wal_segment_size'))";
+        let size = sql::connect_any(self.node).await?.query_one(size, &[]).await;
+        let size =
+            size.with_context(|| "could not read the WAL segment size")?.get::<_, i64>(0).unsigned_abs();
+        let file =
+            |lsn: u64| format!("{:08X}{:08X}{:08X}", self.timeline, lsn >> 32, (lsn & 0xFFFF_FFFF) / size);
         Ok(host.program("pg_waldump").args([
             format!("--path={}", host.wal_dir().display()),
-            format!("--timeline={}", self.timeline),
             format!("--start={}", range.start),
             format!("--end={}", range.end),
+            file(range.start.0),
+            file(range.end.0.saturating_sub(1).max(range.start.0)),
         ]))
     }
 }
