@@ -2,6 +2,7 @@
 
 mod backlog;
 mod copy;
+mod endurance;
 mod idle;
 mod plain;
 mod prewarm;
@@ -20,8 +21,7 @@ use pgleap_tests::{benchmark, busy, switching};
 
 use crate::upgrade::Part;
 
-const USAGE: &str =
-    "expected upgrade, pause, secrets, large, reads, cached, prewarm, copy, idle or scale [ROW]...";
+const USAGE: &str = "expected upgrade, pause, secrets, large, reads, cached, prewarm, copy, idle, endurance or scale [ROW]...";
 const TABLE_ROWS: u32 = 100_000;
 const READ_DELAY: Duration = Duration::from_millis(1);
 
@@ -41,6 +41,7 @@ async fn main() -> ExitCode {
                 "cached" => backlog::CACHED.run().await?,
                 "prewarm" => prewarm::run().await?,
                 "copy" => copy::run().await?,
+                "endurance" => endurance::run().await?,
                 "idle" => idle::run().await?,
                 _ => bail!(USAGE),
             }

@@ -170,7 +170,7 @@ fn connections(n: u32) -> [u32; 2] {
     sizes(n / 2000)
 }
 
-async fn number(server: &Server, sql: &str) -> Result<f64> {
+pub async fn number(server: &Server, sql: &str) -> Result<f64> {
     Ok(server.value(DATABASE, sql).await?.with_context(|| format!("no value from {sql}"))?.parse()?)
 }
 
