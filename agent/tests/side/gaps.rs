@@ -2,6 +2,7 @@
 
 use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::step::of;
+use pgleap_common::statements::beat;
 use pgleap_common::statements::ddl::LOST;
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
@@ -190,5 +191,45 @@ fn gap_that_opens_in_the_last_moment_stops_any_switchover() {
         let fenced = pair.fence(&token, 60_000).await.unwrap();
         let error = pair.settle_with(&token, &fenced, false).await.unwrap_err();
         assert!(error.is(Code::DdlNotReplicated) && error.message.contains("gap"), "{error}");
+    });
+}
+
+/// Skips a script and a heartbeat, and returns the tables that the repair has compared.
+async fn compared_after_skipping(pair: &Pair, script: &str) -> String {
+    let heartbeat = beat(TAG, "old");
+    pair.old.sql("app", &heartbeat);
+    arrived(pair, Side::Old, "the last heartbeat");
+    let started = pair.new.sql("app", "SELECT now()");
+    skip(pair, &format!("{script}; {heartbeat};"));
+    run_locally(pair, Side::New, &format!("ALTER SUBSCRIPTION {TAG} ENABLE"));
+    pair.old.sql("app", &heartbeat);
+    pair.new.until("app", &format!("SELECT {TAG}.gap() IS NOT NULL"));
+    catch_up(pair).await.unwrap();
+    check_same(pair, Side::Old, script);
+    let sql = format!(
+        "SELECT string_agg(DISTINCT replace(settings ->> 'table', 'public.', ''), ' ') FROM {TAG}.ddl \
+         WHERE tag IN ('COMPARE', 'RESYNC') AND at > '{started}'"
+    );
+    pair.new.sql("app", &sql).trim().to_owned()
+}
+
+#[test]
+fn only_tables_of_the_skipped_transactions_are_compared() {
+    scenario("gaps::only_tables_of_the_skipped_transactions_are_compared", async || {
+        let create = |name| format!("CREATE TABLE {name} (id int); INSERT INTO {name} VALUES (0);");
+        let pair =
+            pair_with(&["aborted", "early", "emptied", "nested", "untouched"].map(create).concat()).await;
+        resync_automatically(&pair);
+        pair.old.sql("app", "SELECT pg_create_physical_replication_slot('keeps_wal', true)");
+        pair.old.sql("app", "CHECKPOINT");
+        pair.old.sql("app", "BEGIN; SAVEPOINT s; INSERT INTO early VALUES (1); PREPARE TRANSACTION 'early'");
+        pair.old.sql("app", "INSERT INTO untouched VALUES (1); SELECT pg_switch_wal(); CHECKPOINT");
+        let script = "COMMIT PREPARED 'early'; TRUNCATE emptied; \
+            BEGIN; SAVEPOINT a; INSERT INTO aborted VALUES (1); ROLLBACK TO a; INSERT INTO nested VALUES (1); COMMIT";
+        assert_eq!(compared_after_skipping(&pair, script).await, "early emptied nested");
+
+        // The WAL names a file that no longer belongs to the table.
+        let script = "INSERT INTO nested VALUES (2); VACUUM FULL nested";
+        assert!(compared_after_skipping(&pair, script).await.contains("untouched"));
     });
 }

@@ -105,5 +105,6 @@ pub const CONSUMERS: Spec =
     Spec { code: HANDOVER, starts_late: true, ..outside_pause("consumers", 10_000, &[Subscriber]) };
 pub const UNREPLICATED_DATA: Spec = Spec { name: "unreplicated-data", is_long: true, ..CONSUMERS };
 pub const GUARD: Spec = every("guard", 250, &[Standby]);
+pub const PROMOTION: Spec = Spec { is_optional: true, ..every("promotion", 100, &[Standby]) };
 pub const STALE_SLOTS: Spec = every("stale-slots", 1_000, &[Standby]);
 pub const SCHEMA_COPIES: Spec = every("schema-copies", 2_000, &[Standby]);

@@ -6,6 +6,7 @@
 //! - a promoted subscriber gets what it lacks from the trailing slots, and no table is copied;
 //! - a subscriber that is ahead of the promoted publisher, or has missed transactions, is repaired, and the
 //!   status names the tables;
+//! - no table is compared after the planned switchover;
 //! - writes can be switched in both directions afterwards, and no acknowledged transaction is missing;
 //! - `finish` leaves nothing behind.
 
@@ -63,6 +64,7 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
 
     let gaps = scenario.gaps(writer.other()).await?;
     until_protected(&mut scenario, side, writer).await?;
+    let compared = comparisons(&scenario, writer.other()).await?;
     scenario.patroni_mut(side)?.switch_over(1, 0).await?;
     scenario.until_adopted(side).await?;
     scenario.poolers_point_to(writer).await?;
@@ -70,6 +72,10 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
     scenario.until_repaired(writer).await?;
     let now = scenario.gaps(writer.other()).await?;
     ensure!((now != gaps) == ((side, writer) == (Side::Old, Side::Old)), "gaps {gaps:?} became {now:?}");
+    ensure!(
+        comparisons(&scenario, writer.other()).await? == compared,
+        "a planned switchover had tables compared"
+    );
     there_and_back(&scenario).await?;
 
     records.extend(scenario.stop_load().await?);
@@ -77,6 +83,12 @@ async fn survives((side, writer): (Side, Side)) -> Result<()> {
         records.iter().try_for_each(Record::none_failed)?;
     }
     end(scenario, writer, &records).await
+}
+
+async fn comparisons(scenario: &Scenario, side: Side) -> Result<String> {
+    let sql =
+        format!("SELECT count(*) FROM {}.ddl WHERE tag IN ('COMPARE', 'RESYNC')", scenario.tag(side).await?);
+    scenario.leader(side).until(&scenario.databases[0], &sql).await
 }
 
 async fn end(mut scenario: Scenario, writer: Side, records: &[Record]) -> Result<()> {

@@ -12,6 +12,7 @@ mod handover;
 mod heartbeat;
 mod migration;
 pub(super) mod own_slots;
+mod promotion;
 pub mod resync;
 mod sample;
 mod schema_copies;
@@ -49,6 +50,7 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     node.spawn(&table::CONSUMERS, handover::Consumers::new);
     node.spawn(&table::UNREPLICATED_DATA, handover::Copies::new);
     node.repeat(&table::GUARD, guard::round);
+    node.spawn(&table::PROMOTION, promotion::Promotion::new);
     node.repeat(&table::STALE_SLOTS, stale_slots::round);
     node.spawn(&table::SCHEMA_COPIES, schema_copies::Follower::new);
 }

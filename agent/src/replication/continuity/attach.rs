@@ -14,12 +14,14 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, Failover, Subscribe};
 use pgleap_system::context::Context;
-use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext, required};
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::wait::Wait;
 
 use super::decide::{Gap, Positions, SlotAction, Subscriber, decide};
 use super::lost_rows::Stopped;
 use super::publisher::{Publisher, Slots};
+use super::span::Missed;
+use super::waldump::timeline;
 use super::{Attachment, permit, skips};
 use crate::replication::saving::Saver;
 
@@ -183,15 +185,6 @@ fn standby(node: &Node) -> StepError {
     StepError::new(Code::NodeIsStandby, format!("node {} has become a standby", node.name))
 }
 
-/// The timeline that a primary writes. `None`: the node is a standby.
-async fn timeline(node: &Node) -> Result<Option<u32>> {
-    let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() \
-        THEN ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int END";
-    let row = sql::connect_any(node).await?.query_one(sql, &[]).await;
-    let row = row.with_context(|| format!("could not read the timeline of node {}", node.name))?;
-    Ok(row.get::<_, Option<i32>>(0).map(i32::cast_unsigned))
-}
-
 /// The subscription of one database.
 struct Database<'a> {
     node: &'a Node,
@@ -309,19 +302,18 @@ impl<'a> Database<'a> {
         let main = slots.main.filter(|slot| fork.is_none() || slot.synced);
         let [slot, trailing] = [main, slots.trailing].map(|slot| slot.map(|slot| Lsn(slot.confirmed)));
         let origin = self.subscription().await?.origin;
-        let decision = decide(Positions { subscriber, origin, fork, slot, trailing });
-        let schema = schema_of(self.name);
-        if (decision.gap, subscriber) == (Some(Gap::NoSlot), Subscriber::Same)
-            && ddl::version(&self.session, schema).await? >= 5
-        {
-            self.execute(&format!(
-                "SELECT {}.record_skip({})",
-                ident(schema),
-                literal(&Gap::NoSlot.to_string())
-            ))
-            .await?;
-        } else if let Some(gap) = decision.gap {
-            self.record_gap(&gap.to_string()).await?;
+        let created =
+            slots.main.map(|slot| Lsn(slot.confirmed)).filter(|at| fork.is_some_and(|fork| *at > fork));
+        let decision = decide(Positions { subscriber, origin, fork, slot, trailing, created });
+        match decision.gap {
+            Some(gap @ (Gap::NoSlot | Gap::NotRetained)) => {
+                let missed =
+                    Missed { after: origin, until: created, is_skip: subscriber == Subscriber::Same };
+                let recorded = missed.record(&self.session, schema_of(self.name), &gap.to_string()).await;
+                recorded.map_err(|error| unrepairable(error.context(self.context()), &gap.to_string()))?;
+            }
+            Some(gap) => self.record_gap(&gap.to_string()).await?,
+            None => {}
         }
         if self.has_streams {
             self.publisher.drop_streams().await?;
@@ -349,8 +341,7 @@ impl<'a> Database<'a> {
                 "a new slot"
             }
         };
-        let gap =
-            decision.gap.map(|gap| format!("; its tables are compared, because {gap}")).unwrap_or_default();
+        let gap = decision.gap.map(|gap| format!("; rows may differ, because {gap}")).unwrap_or_default();
         Ok(format!("database \"{}\" continues at {} from {source}{gap}", self.slot.database, decision.origin))
     }
 
@@ -360,7 +351,10 @@ impl<'a> Database<'a> {
 
     async fn record_gap(&self, reason: &str) -> Result<()> {
         let sql = format!("SELECT {}.record_gap({})", ident(schema_of(self.name)), literal(reason));
-        let recorded = self.execute(&sql).await.with_code(Code::FailoverNotRepairable);
-        recorded.map_err(|error| error.with_detail(format!("Rows may differ, because {reason}.")))
+        self.execute(&sql).await.map_err(|error| unrepairable(error, reason))
     }
+}
+
+fn unrepairable(error: StepError, reason: &str) -> StepError {
+    error.with_code(Code::FailoverNotRepairable).with_detail(format!("Rows may differ, because {reason}."))
 }

@@ -24,6 +24,8 @@ pub(super) struct Positions {
     pub slot: Option<Lsn>,
     /// The same for the trailing slot.
     pub trailing: Option<Lsn>,
+    /// The same for a slot that was created after the fork.
+    pub created: Option<Lsn>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +66,7 @@ pub(super) fn decide(at: Positions) -> Decision {
     } else if at.fork.is_none() && reaches_back(at.trailing) {
         (SlotAction::Rewind, None)
     } else if at.fork.is_some() && at.slot.is_none() {
-        (SlotAction::Create, Some(Gap::NoSlot))
+        (if at.created.is_some() { SlotAction::Keep } else { SlotAction::Create }, Some(Gap::NoSlot))
     } else {
         // A slot that was dropped without a failover stays dropped: that may have saved the disk.
         (SlotAction::Keep, (at.subscriber != Subscriber::Same).then_some(Gap::NotRetained))
@@ -102,7 +104,7 @@ mod tests {
             (Promoted, [70, 60, 0], (50, Keep, Some(Gap::NotRetained))),
         ] {
             let [fork, slot, trailing] = [fork, slot, trailing].map(|lsn| (lsn > 0).then_some(Lsn(lsn)));
-            let positions = Positions { subscriber, origin: Lsn(50), fork, slot, trailing };
+            let positions = Positions { subscriber, origin: Lsn(50), fork, slot, trailing, created: None };
             let Decision { origin, slot, gap } = decide(positions);
             assert_eq!((origin.0, slot, gap), expected, "{positions:?}");
         }

@@ -9,7 +9,7 @@ use pgleap_common::statements::{PUBLISHABLE, schema_of};
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
-use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, WithContext};
 
 use super::waldump::{self, Wal};
 use crate::replication::saving::{Data, Rows, Saver};
@@ -116,25 +116,17 @@ impl Stopped<'_> {
             (Wal { node: self.node, timeline: self.timeline }, waldump::flush(self.session).await?);
         let start = self.last_kept_commit(&wal, row.get(0), end, row.get::<_, i64>(2).unsigned_abs()).await?;
         let database: u32 = row.get(1);
-        let mut is_understood = true;
-        wal.records(start..end, |record| {
-            let blocks = record.blocks();
-            is_understood &= blocks.is_some();
+        wal.parse(start..end, None, |record| {
             for ([tablespace, _, file], block) in
-                blocks.into_iter().flatten().filter(|([_, of, _], _)| *of == database)
+                record.blocks()?.into_iter().filter(|([_, of, _], _)| *of == database)
             {
-                let Some(xid) = record.xid() else { return };
-                written.first_xid = written
-                    .first_xid
-                    .filter(|first| xid.wrapping_sub(*first).cast_signed() >= 0)
-                    .or(Some(xid));
+                let Some(xid) = record.xid() else { break };
+                written.first_xid = Some(waldump::older(xid, written.first_xid.unwrap_or(xid)));
                 written.blocks.entry((tablespace, file)).or_default().insert(block);
             }
+            Some(())
         })
         .await?;
-        if !is_understood {
-            return Err(StepError::new(Code::ProgramFailed, "unrecognized output of pg_waldump"));
-        }
         Ok(written)
     }
 

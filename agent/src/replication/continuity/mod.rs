@@ -12,11 +12,12 @@
 //! | `publisher.rs` | the subscriber's statements on the publisher's slots |
 //! | `trail.rs` | advances the trailing slots to what the subscriber's standbys have |
 //! | `successor.rs` | replaces a trailing slot with a newer copy, which reads no WAL |
-//! | `own_slots.rs` | recreates the idle slots of a subscriber on this host |
+//! | `own_slots.rs` | creates the missing slots of a primary on this host |
 //! | `skips.rs` | finds the intervals in which a slot or an origin may have been moved |
 //! | `commits.rs` | checks that every transaction of such an interval was applied |
 //! | `lost_rows.rs` | saves the rows of the transactions that the publisher has lost |
-//! | `waldump.rs` | reads the subscriber's WAL |
+//! | `span.rs` | finds the tables that the transactions of a gap have written |
+//! | `waldump.rs` | reads a primary's WAL |
 
 mod attach;
 mod commits;
@@ -26,6 +27,7 @@ pub mod own_slots;
 pub(crate) mod permit;
 mod publisher;
 pub mod skips;
+pub(crate) mod span;
 mod successor;
 mod trail;
 mod waldump;

@@ -1,8 +1,9 @@
-//! Gives the subscriber's primary usable idle slots, from which the other cluster replicates after a switchover.
+//! Gives a primary the slots from which the other cluster replicates, now or after a switchover.
 
 use std::path::Path;
 
-use pgleap_common::pg_version::{Feature, PgVersion};
+use futures::future::join_all;
+use pgleap_common::pg_version::Feature;
 use pgleap_common::slot::SlotName;
 use pgleap_host::fence;
 use pgleap_host::state::records;
@@ -45,10 +46,7 @@ pub async fn maintain(
     let (node, cluster) = (required(&record.node, "node")?, required(&record.cluster, "cluster")?);
     let session = sql::connect_any(node).await?;
     let _held = fence::hold(node).await;
-    // The undo removes the record under the same lock.
-    let is_current = records::load(state_dir, &cluster.operation, &node.name)?.as_ref() == Some(record);
-    let is_released = wal_guard::has_released(state_dir, &cluster.operation, &node.name)?;
-    if !is_current || is_released || !subscribes(&session, record).await? {
+    if !may_create(state_dir, record)? || !subscribes(&session, record).await? {
         return Ok(Vec::new());
     }
     let (all, mut missing) = (slots::logical(&session).await?, of(record));
@@ -66,11 +64,39 @@ pub async fn maintain(
             labels::put(&session, PROMOTED, &now()).await?;
         }
         slots::drop(&session, &own.slot, Evidence::RowsRemain).await?;
-        let create = SlotName::Database(&own.slot).create(PgVersion(node.major).has(Feature::FailoverSlots));
-        database
-            .batch_execute(&format!("SET statement_timeout = '20s'; {create}"))
-            .await
-            .with_context(context)?;
+        create(&database, &own.slot).await?;
     }
     Ok(missing)
+}
+
+/// Creates the slots that a promoted publisher lacks, and returns their number. Whatever it commits before is a gap.
+pub async fn after_promotion(state_dir: &Path, record: &KeepTraffic, session: &Session) -> Result<usize> {
+    let node = required(&record.node, "node")?;
+    let _held = fence::hold(node).await;
+    if !may_create(state_dir, record)?
+        || fence::state_by(session).await?.keeps_writes_out()
+        || subscribes(session, record).await?
+    {
+        return Ok(0);
+    }
+    let all = slots::logical(session).await?;
+    let missing = of(record).into_iter().filter(|own| all.iter().all(|slot| slot.name != own.slot));
+    let each =
+        missing.map(|own| async move { create(&sql::connect(node, &own.database).await?, &own.slot).await });
+    // No statement may outlive the lock.
+    Ok(join_all(each).await.into_iter().collect::<Result<Vec<()>>>()?.len())
+}
+
+/// The caller holds the node's lock, under which the undo removes the record.
+fn may_create(state_dir: &Path, record: &KeepTraffic) -> Result<bool> {
+    let node = &required(&record.node, "node")?.name;
+    let operation = &required(&record.cluster, "cluster")?.operation;
+    Ok(records::load(state_dir, operation, node)?.as_ref() == Some(record)
+        && !wal_guard::has_released(state_dir, operation, node)?)
+}
+
+async fn create(database: &Session, slot: &str) -> Result<()> {
+    let create = SlotName::Database(slot).create(database.version().has(Feature::FailoverSlots));
+    let created = database.batch_execute(&format!("SET statement_timeout = '20s'; {create}")).await;
+    created.with_context(|| format!("could not create replication slot \"{slot}\""))
 }

@@ -10,7 +10,7 @@ use pgleap_common::unsplit;
 use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::lease::lease_any;
-use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::Attachment;
 use super::commits::{self, Verdict};
 use super::publisher::Publisher;
+use super::span::Missed;
 
 /// The origins are flushed, so that a crash cannot set them back.
 const ORIGINS: &str = concat!(
@@ -183,7 +184,7 @@ async fn check_interval(
             "the WAL around a restart of the apply worker was removed before its check".to_owned()
         }
     };
-    record_gap(of, &session, &reason).await?;
+    Missed::after(Lsn(last.origin)).record(&session, schema_of(&of.request.subscription), &reason).await?;
     *last = now;
     Err(StepError::new(
         Code::ReplicationGap,
@@ -202,7 +203,7 @@ pub async fn check_start(cx: &Context, node: &Node, slot: &DatabaseSlot, origin:
     let slots = Publisher::of(&of.request, slot)?.slots().await?;
     if slots.main.is_some_and(|main| main.confirmed > origin.0) {
         let reason = "the replication slot was advanced before the subscription started";
-        record_gap(&of, &session, reason).await?;
+        Missed::after(origin).record(&session, schema_of(&of.request.subscription), reason).await?;
         cx.report
             .log("pgleap", format!("rows in database \"{}\" may differ, because {reason}", slot.database));
     }
@@ -214,9 +215,4 @@ async fn connect(of: &Attachment, slot: &DatabaseSlot) -> Result<Option<Session>
     let session = sql::connect(required(&of.request.node, "node")?, &slot.database).await?;
     let installed = ddl::installed(&session, schema_of(&of.request.subscription)).await?;
     Ok((installed == Installed::Current).then_some(session))
-}
-
-async fn record_gap(of: &Attachment, session: &Session, reason: &str) -> Result<()> {
-    let sql = format!("SELECT {}.record_gap($1)", ident(schema_of(&of.request.subscription)));
-    session.execute(&sql, &[&reason]).await.map(drop).with_context(|| "could not record a gap in replication")
 }

@@ -1,7 +1,8 @@
 -- Gaps in replication. docs/design/failover.md explains them.
 --
 -- A gap is a row of table ddl with tag GAP that only the subscriber has. While it is pending, no switchover is
--- possible. Its DDL is `checked` first (gap_ddl.sql), and then all tables are compared.
+-- possible. Its DDL is `checked` first (gap_ddl.sql), and then the tables are compared: all, or only those that
+-- the publisher has changed in the gap's `span` of its WAL.
 
 -- The facts of the open gap, or NULL.
 CREATE FUNCTION {schema}.gap() RETURNS jsonb LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
@@ -19,7 +20,8 @@ RETURNS void LANGUAGE plpgsql {settings} SET session_replication_role = origin A
 DECLARE token jsonb := jsonb_build_object('token', @random_uuid());
 BEGIN
   -- Waits for a concurrent `close_gap`.
-  UPDATE {schema}.ddl SET facts = facts - 'checked' - 'is_skip' || token WHERE outcome <> 'done' AND tag = 'GAP';
+  UPDATE {schema}.ddl SET facts = facts - 'checked' - 'is_skip' - 'span' || token
+  WHERE outcome <> 'done' AND tag = 'GAP';
   IF NOT FOUND THEN
     INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
     VALUES ('GAP', '{}', jsonb_build_object('object', reason) || token, 'pending');
@@ -40,10 +42,44 @@ BEGIN
   WHERE outcome <> 'done' AND tag = 'GAP' AND coalesce(is_skip, facts ->> 'object' = reason);
 END $$;
 
--- Has every table compared. Those that differ are resynchronized.
-CREATE FUNCTION {schema}.compare_all() RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
+-- Either of them, for a gap that consists of commits which end `after` a position, and not past `until` if that is
+-- known. The span is void if the publisher has restarted `since` then.
+CREATE FUNCTION {schema}.record_span(reason text, is_skip boolean, after pg_lsn, until pg_lsn, since timestamptz)
+RETURNS void LANGUAGE plpgsql {settings} AS $$
+DECLARE
+  earlier jsonb;
+  was_open boolean;
+  is_bounded boolean := after > '0/0';
 BEGIN
-  UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND facts ->> 'step' = 'comparing';
+  FOR earlier IN SELECT facts -> 'span' FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP' FOR UPDATE LOOP
+    is_bounded := is_bounded AND earlier IS NOT NULL;
+    after := least(after, (earlier ->> 'after')::pg_lsn);
+    until := NULL;
+    since := least(since, (earlier ->> 'since')::timestamptz);
+  END LOOP;
+  was_open := FOUND;
+  -- `close_gap` resets these counts, which may concern any table.
+  IF NOT was_open AND current_setting('server_version_num')::int >= 180000 THEN
+    is_bounded := is_bounded AND NOT EXISTS (
+      SELECT FROM pg_stat_subscription_stats s, jsonb_each_text(to_jsonb(s))
+      WHERE subid = {schema}.subscription() AND key ~ '^confl_.*(missing|deleted)$' AND value <> '0'
+    );
+  END IF;
+  IF is_skip THEN PERFORM {schema}.record_skip(reason); ELSE PERFORM {schema}.record_gap(reason); END IF;
+  UPDATE {schema}.ddl
+  SET facts = facts || jsonb_build_object('span', jsonb_build_object('after', after, 'until', until, 'since', since))
+  WHERE outcome <> 'done' AND tag = 'GAP' AND is_bounded AND (was_open OR facts ->> 'object' = reason);
+END $$;
+
+-- Has these tables compared, or all if NULL, and restarts other comparisons. Those that differ are resynchronized.
+CREATE FUNCTION {schema}.compare_tables(tables oid[])
+RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
+DECLARE restarted oid[];
+BEGIN
+  WITH ended AS (
+    UPDATE {schema}.ddl SET outcome = 'done' WHERE outcome <> 'done' AND facts ->> 'step' = 'comparing' RETURNING facts
+  )
+  SELECT array_agg((facts ->> 'relation')::oid) INTO restarted FROM ended;
   -- As `set_task` does, which would take quadratic time.
   INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
   SELECT 'COMPARE', jsonb_build_object('table', id::regclass::text),
@@ -57,9 +93,12 @@ BEGIN
     SELECT c.oid
     FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE srsubid = (SELECT {schema}.subscription()) AND {schema}.is_replicated(n.nspname)
+      AND (tables IS NULL OR c.oid IN (SELECT unnest(tables || restarted)))
     EXCEPT SELECT relation FROM {schema}.tasks()
   ) AS subscribed(id);
 END $$;
+
+CREATE FUNCTION {schema}.compare_all() RETURNS void LANGUAGE sql AS $$ SELECT {schema}.compare_tables(NULL) $$;
 
 -- Ends the gap if no task is left, and then returns the tables that were resynchronized.
 CREATE FUNCTION {schema}.close_gap() RETURNS text[] LANGUAGE plpgsql {settings} SET synchronous_commit = local AS $$
@@ -109,11 +148,17 @@ $$;
 
 -- The publisher counts its heartbeats, so a skipped or repeated one shows.
 CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
-DECLARE reason text := format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark);
+DECLARE
+  reason text := format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark);
+  -- That row is updated last, so it is still the previous heartbeat's.
+  previous pg_lsn := (
+    SELECT (to_hex(mark >> 32) || '/' || to_hex(mark & 4294967295))::pg_lsn
+    FROM {schema}.marker WHERE side = replace(OLD.side, 'heartbeats', 'position') AND at = OLD.at
+  );
 BEGIN
-  -- The heartbeats alone do not prove that the publisher has lost nothing.
-  IF NEW.mark > OLD.mark AND {schema}.gap() IS NOT NULL THEN
-    PERFORM {schema}.record_skip(reason);
+  IF NEW.mark > OLD.mark THEN
+    -- The heartbeats alone do not prove that the publisher has lost nothing.
+    PERFORM {schema}.record_span(reason, {schema}.gap() IS NOT NULL, previous, NULL, OLD.at);
   ELSE
     PERFORM {schema}.record_gap(reason);
   END IF;

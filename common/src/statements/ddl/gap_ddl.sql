@@ -34,6 +34,7 @@ BEGIN
   RETURN (
     SELECT jsonb_build_object(
       'token', gap -> 'token',
+      'span', CASE WHEN NOT gap ? 'checked' THEN gap -> 'span' END,
       'slot', (SELECT subslotname FROM pg_subscription WHERE oid = {schema}.subscription()),
       'known', coalesce(jsonb_object_agg(id, outcome IS NOT NULL AND facts ? 'lsn'), '{}'),
       'after', CASE count(*) WHEN most THEN min(at) ELSE '-infinity' END)
@@ -109,6 +110,7 @@ END $$;
 CREATE FUNCTION {schema}.note_lost_ddl(reply jsonb) RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE outlines jsonb;
 BEGIN
+  UPDATE {schema}.ddl SET facts = facts - 'span' WHERE outcome <> 'done' AND tag = 'GAP' AND reply -> 'lost' <> '[]';
   FOR outlines IN
     UPDATE {schema}.ddl
     SET facts = facts - 'lsn' || jsonb_build_object('needs_rows', tag = 'REFRESH MATERIALIZED VIEW'),
@@ -165,12 +167,24 @@ BEGIN
   END;
 END $$;
 
--- Lets later statements pass, and has every table compared, unless the gap has grown since the request.
+-- Lets later statements pass, and has the tables compared, unless the gap has grown since the request. The publisher's
+-- agent adds the names of the tables that have `changed` in the span, if it can find them.
 CREATE FUNCTION {schema}.ddl_checked(reply jsonb) RETURNS void LANGUAGE plpgsql {settings} AS $$
+DECLARE
+  has_span boolean;
+  tables oid[] := ARRAY(SELECT {schema}.relation(name) FROM jsonb_array_elements(reply -> 'changed') AS name);
 BEGIN
-  UPDATE {schema}.ddl
-  SET facts = facts || jsonb_build_object('checked', clock_timestamp(), 'extensions', reply -> 'extensions')
-  WHERE outcome <> 'done' AND tag = 'GAP' AND NOT facts ? 'checked' AND facts -> 'token' = reply -> 'token'
-    AND reply -> 'is_complete' = 'true';
-  IF FOUND THEN PERFORM {schema}.compare_all(); END IF;
+  WITH checked AS (
+    UPDATE {schema}.ddl
+    SET facts = facts || jsonb_build_object('checked', clock_timestamp(), 'extensions', reply -> 'extensions')
+    WHERE outcome <> 'done' AND tag = 'GAP' AND NOT facts ? 'checked' AND facts -> 'token' = reply -> 'token'
+      AND reply -> 'is_complete' = 'true'
+    RETURNING facts
+  )
+  SELECT bool_and(facts ? 'span') INTO has_span FROM checked;
+  IF has_span AND reply ? 'changed' AND array_position(tables, NULL) IS NULL THEN
+    PERFORM {schema}.compare_tables(tables);
+  ELSIF has_span IS NOT NULL THEN
+    PERFORM {schema}.compare_all();
+  END IF;
 END $$;
