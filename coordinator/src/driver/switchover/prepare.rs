@@ -20,8 +20,11 @@ use pgleap_core::apply_health::{Kind, NO_QUORUM, NO_SYNCHRONOUS_STANDBY, Problem
 use pgleap_core::plan::Side;
 use pgleap_core::state::{Command, READS};
 
-/// Longest wait for an agent to prepare. Comparing and pre-setting many sequences takes a while.
+/// Longest wait for an agent to prepare.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A primary gets this much more for each database, and the target for each sequence that it has to compare and set.
+const PER_DATABASE: Duration = Duration::from_secs(2);
+const PER_SEQUENCE: Duration = Duration::from_millis(5);
 /// How long the target may take to get below the allowed lag.
 const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a balancer may take to reach the desired share of reads.
@@ -104,6 +107,7 @@ impl Attempt<'_> {
         let mut notes = participants.source.notes(source.notes);
         participants.workers_may_linger = source.seals_slots_in_use;
         let is_accepted = |name: &str| self.switchover.accepted.iter().any(|value| value == name);
+        let until = self.prepared_by(source.sequences.len()) + LAG_TIMEOUT;
         let request = ArmTargetRequest {
             token: Some(self.token.clone()),
             cluster: Some(self.topology.cluster.clone()),
@@ -118,7 +122,6 @@ impl Attempt<'_> {
             handover: source.handover.clone(),
         };
         let mut client = participants.target.client.clone();
-        let until = Instant::now() + LAG_TIMEOUT + PREPARE_TIMEOUT;
         match participants.target.answer(until, "prepare to accept writes", client.arm_target(request)).await
         {
             Ok(reply) => {
@@ -133,6 +136,14 @@ impl Attempt<'_> {
             }
             Err(failure) => Err(self.retry_if_lagging(participants, failure).await),
         }
+    }
+
+    fn prepared_by(&self, sequences: usize) -> Instant {
+        let databases = self.topology.cluster.databases.len();
+        Instant::now()
+            + PREPARE_TIMEOUT
+            + PER_DATABASE.mul_f64(databases as f64)
+            + PER_SEQUENCE.mul_f64(sequences as f64)
     }
 
     /// One participant may take a third of the longest pause. Preparing it takes as long.
@@ -208,8 +219,10 @@ impl Attempt<'_> {
             handover_options: Some(self.handover_options()),
         };
         let mut client = participants.source.client.clone();
-        let until = Instant::now() + PREPARE_TIMEOUT;
-        participants.source.answer(until, "prepare to hand over", client.arm_source(request)).await
+        participants
+            .source
+            .answer(self.prepared_by(0), "prepare to hand over", client.arm_source(request))
+            .await
     }
 
     /// Fails if something keeps the target from applying what the source writes.
