@@ -32,7 +32,7 @@ pub enum SlotName<'a> {
 pub enum Purpose {
     /// To retain WAL during a local base backup.
     Clone,
-    /// To find skipped transactions.
+    /// To find skipped transactions, or to rule out local writes.
     Check,
     /// To read the subscriber's local writes.
     LocalWrites,

@@ -30,6 +30,7 @@
 mod abort;
 mod after_failover;
 mod blockers;
+mod bypass;
 mod catch_up;
 mod confirm_lockout;
 mod counters;

@@ -309,6 +309,7 @@ async fn unfenced_clients(
 
 pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Target, ArmTargetReply)> {
     let view = View::of(&call.config, request.cluster, request.side)?;
+    let side = Side::of_message(request.side).ok_or_else(|| missing_field("side"))?;
     let (node, tag) = (view.node(), view.cluster.tag.clone());
     let no_migration = fence::exclude_migrations(node).await;
     let other = view.other().clone();
@@ -330,6 +331,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     if needs_quorum {
         quorum::probe(&view, session).await?;
     }
+    Box::pin(slots::pass_backlog(&view, &sessions, side.into())).await?;
     let held = pgleap_host::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     // The fence need not be loaded yet: it is loaded below.
@@ -368,13 +370,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
         writers: Vec::new(),
         left_ddl: try_join_all(sessions.0.iter().map(|database| LeftDdl::prepare(&view, database))).await?,
         sequences: request.sequences,
-        globals: Subscriber::connect(
-            &call.config,
-            &view.cluster,
-            Side::of_message(request.side).ok_or_else(|| missing_field("side"))?,
-            &call.tls,
-        )
-        .await?,
+        globals: Subscriber::connect(&call.config, &view.cluster, side, &call.tls).await?,
         link: Link::connect(&view, &call.tls).await?,
         options: request.handover_options.unwrap_or_default(),
         legacy_settings: None,

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::bypass::{self, Bypass};
 use super::screen::Screen;
 use super::sessions::Database;
 use super::{local_writes, retriable, slots};
@@ -33,6 +34,8 @@ const START_BYTES: u64 = 4 << 20;
 const CONTINUE_BYTES: u64 = 256 << 10;
 /// How long a WAL sender may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A reader that needs longer than this for a round is [bypassed](bypass), if possible.
+const SLOW_ROUND: Duration = Duration::from_secs(2);
 /// How long one switchover attempt waits for a slot. The reading continues afterwards.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(25);
 /// A WAL sender that has not noticed the end of its connection by then is terminated.
@@ -56,6 +59,7 @@ static SLOTS: Mutex<BTreeMap<(String, String), Shared>> = Mutex::new(BTreeMap::n
 pub(super) struct IdleSlot {
     reader: Option<Reader>,
     pub blocked: Option<Blocked>,
+    pub bypass: Option<Bypass>,
 }
 
 /// The local writes before which a slot stands.
@@ -122,12 +126,19 @@ pub(crate) fn end_readers(node: &Node) {
 impl IdleSlot {
     /// Has a reader move the slot to a position that was read while the node was a fenced subscriber. Waits while it
     /// makes progress. Safe to cancel.
-    pub async fn follow(&mut self, view: &View, database: &Database, position: Lsn) -> Result<Followed> {
+    pub async fn follow(
+        &mut self,
+        view: &View,
+        database: &Database,
+        position: Lsn,
+        may_bypass: bool,
+    ) -> Result<Followed> {
         let slot = slots::find(view, database).await?;
         self.blocked.take_if(|blocked| blocked.confirmed != slot.confirmed);
+        self.bypass.take_if(|bypass| !may_bypass || slot.restart >= bypass.until);
         let is_busy = position.since(slot.restart) > START_BYTES
             || self.reader.as_ref().is_some_and(|it| position.since(*it.limit.borrow()) > CONTINUE_BYTES);
-        if !is_busy || self.blocked.is_some() {
+        if !is_busy || self.blocked.is_some() || self.bypass.is_some() {
             return self.stop(view, database).await;
         }
         // After the position was read, so that this finds every origin that has written before it.
@@ -147,10 +158,16 @@ impl IdleSlot {
         let Some(reader) = &self.reader else { return Ok(Followed::NoReader) };
         reader.limit.send_replace(position);
         let mut wait = Wait::of(STALL_TIMEOUT);
-        while !reader.task.is_finished() {
+        let may_bypass =
+            may_bypass && bypass::is_worthwhile(database.session.version(), position.since(slot.restart));
+        let mut slow_at = may_bypass.then(|| Instant::now() + SLOW_ROUND);
+        while !reader.task.is_finished() && self.bypass.is_none() {
             let confirmed = slots::find(view, database).await?.confirmed;
             if confirmed >= position {
                 return Ok(Followed::Reached);
+            }
+            if slow_at.take_if(|at| Instant::now() >= *at).is_some() {
+                self.bypass = Bypass::begin(view, database, position).await;
             }
             if reader.has_progressed.swap(false, Ordering::Relaxed) {
                 wait.restart();

@@ -16,9 +16,9 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
-use super::sessions::{Database, Sessions, make_durable};
+use super::sessions::{Database, Sessions, flushed, make_durable};
 use super::slot_reader::{self, ATTEMPT_TIMEOUT, Blocked, Followed, IdleSlot};
-use super::{local_writes, own_subscriptions, reconcile, running_transactions, standbys};
+use super::{bypass, local_writes, own_subscriptions, reconcile, running_transactions, standbys};
 use crate::replication::view::View;
 
 /// Returns the slot of a database. Fails if the slot is missing, is of the wrong kind, or has lost WAL that
@@ -116,6 +116,9 @@ async fn advance_all(cluster: &Cluster, node: &Node, side: Side, count: Count) -
     }
     // Connects before it takes the lock, since connecting takes too long for others to wait.
     let sessions = Sessions::open(&view).await?;
+    if has_bypass(&view, &sessions).await {
+        running_transactions::note_before(node, sessions.any()?).await?;
+    }
     sessions.limit(LOCKED_STATEMENT_TIMEOUT).await?;
     let position = {
         let _held = pgleap_host::fence::hold(node).await;
@@ -134,13 +137,13 @@ async fn advance_all(cluster: &Cluster, node: &Node, side: Side, count: Count) -
             let locked = databases.iter().zip(lock_idle(&view, &sessions, databases).await?);
             let steps = locked.map(|(database, slot)| advance_step(&view, database, slot, position, count));
             let each = try_join_all(steps).await?;
-            if each.iter().all(|(at, local_rows)| at.lsn >= position.0 || !local_rows.is_empty()) {
+            if each.iter().all(|(at, stopped_by)| at.lsn >= position.0 || stopped_by.is_some()) {
                 break each;
             }
         };
         for (at, local_rows) in reached {
             idle.positions.push(at);
-            idle.local_rows.extend(local_rows);
+            idle.local_rows.extend(local_rows.unwrap_or_default());
         }
     }
     Ok(idle)
@@ -193,21 +196,37 @@ async fn check_subscribes(view: &View, sessions: &Sessions) -> Result<()> {
     Ok(())
 }
 
-/// Moves one slot towards a position, and only past replicated changes. Returns the other rows if it finds any.
+/// Moves one slot towards a position, and only past replicated changes. If the slot has to stay where it is, also
+/// returns the local writes that follow.
 async fn advance_step(
     view: &View,
     database: &Database,
     mut idle: OwnedMutexGuard<IdleSlot>,
     position: Lsn,
     count: Count,
-) -> Result<(SlotAt, Vec<StrayRows>)> {
-    let followed = idle.follow(view, database, position).await?;
+) -> Result<(SlotAt, Option<Vec<StrayRows>>)> {
+    let followed = idle.follow(view, database, position, true).await?;
     let Slot { name, confirmed, restart, .. } = find(view, database).await?;
     let mut at = SlotAt { database: database.facts.database.clone(), slot: name, lsn: confirmed.0 };
+    if confirmed < position
+        && let IdleSlot { bypass: Some(bypass), blocked: None, .. } = &mut *idle
+    {
+        if !bypass.is_due(database).await? && count == Count::WhenDue {
+            return Ok((at, Some(Vec::new())));
+        }
+        let started = Instant::now();
+        database.limit(Duration::ZERO).await?;
+        if bypass::has_no_local_writes(view, database, position).await {
+            at = advance_one(view, database, position).await?;
+            bypass.rest_after(started);
+            database.limit(LOCKED_STATEMENT_TIMEOUT).await?;
+            return Ok((at, None));
+        }
+    }
     let end = match (&idle.blocked, followed) {
-        _ if confirmed >= position => return Ok((at, Vec::new())),
+        _ if confirmed >= position => return Ok((at, None)),
         (Some(known), _) if count == Count::WhenDue && Instant::now() < known.next_count => {
-            return Ok((at, known.rows.clone()));
+            return Ok((at, Some(known.rows.clone())));
         }
         (Some(known), _) => known.end,
         (None, Followed::Suspect(commit)) => Lsn(commit.max(confirmed).0.saturating_add(STEP_BYTES)),
@@ -228,7 +247,34 @@ async fn advance_step(
         idle.blocked = Some(Blocked { confirmed, end, rows: rows.clone(), next_count });
     }
     database.limit(LOCKED_STATEMENT_TIMEOUT).await?;
-    Ok((at, rows))
+    Ok((at, Some(rows).filter(|rows| !rows.is_empty())))
+}
+
+async fn has_bypass(view: &View, sessions: &Sessions) -> bool {
+    for database in &sessions.0 {
+        if slot_reader::of(view, database).lock().await.bypass.is_some() {
+            return true;
+        }
+    }
+    false
+}
+
+/// Gets the slots past a backlog that [`catch_up`] would take too long for. The node must not be locked.
+pub(super) async fn pass_backlog(view: &View, sessions: &Sessions, side: Side) -> Result<()> {
+    let session = sessions.any()?;
+    let end = flushed(session).await?;
+    let is_behind = |slot: &Slot| bypass::is_worthwhile(session.version(), end.since(slot.restart));
+    for _ in 0..3 {
+        // The preparation reports a node that is not idle, or resumes its subscriptions.
+        if !find_all(view, sessions).await.is_ok_and(|slots| slots.iter().any(is_behind))
+            || check_idle(view, sessions).await.is_err()
+        {
+            break;
+        }
+        running_transactions::note_before(view.node(), session).await?;
+        advance_idle(&view.cluster, view.node(), side).await?;
+    }
+    Ok(())
 }
 
 /// Has the readers bring each slot's `restart_lsn` near the end of the WAL, since every statement of a switchover starts
@@ -241,7 +287,7 @@ pub(super) async fn catch_up(view: &View, sessions: &Sessions, _held: &OwnedMute
             running_transactions::note_before(view.node(), session).await?;
             let position = make_durable(session, "position").await?;
             let each = sessions.0.iter().map(|database| async move {
-                slot_reader::of(view, database).lock().await.follow(view, database, position).await
+                slot_reader::of(view, database).lock().await.follow(view, database, position, false).await
             });
             if !try_join_all(each).await?.contains(&Followed::Reached) {
                 break;

@@ -139,3 +139,25 @@ fn reader_is_no_synchronous_standby_and_allows_a_shutdown() {
         assert_eq!(pair.new.sql("app", &format!("SELECT count(*) {READER}")), "0\n");
     });
 }
+
+#[test]
+fn slow_reader_is_bypassed_without_missing_a_local_write() {
+    scenario("idle_slots::slow_reader_is_bypassed_without_missing_a_local_write", async || {
+        let pair = pair().await;
+        pair.switch(Side::Old).await;
+        let local = pgleap_postgres::sql::connect(&pair.old.node, "app").await.unwrap();
+        for rows in [0, 1] {
+            // A new reader waits for this lock at its first change, and test_decoding does not.
+            let blocker = pgleap_postgres::sql::connect(&pair.old.node, "app").await.unwrap();
+            replicate(&pair, Side::Old);
+            let write = format!("INSERT INTO public.t SELECT -1, '' FROM generate_series(1, {rows})");
+            local.batch_execute(&write).await.unwrap();
+            pair.old.sql("app", &format!("{FILL} FROM generate_series(1, 7)"));
+            if rows == 0 {
+                blocker.batch_execute("BEGIN; LOCK pg_publication_rel").await.unwrap();
+            }
+            assert_eq!(advance(&pair, Side::Old).await, rows);
+            assert_eq!(pair.old.sql("app", &format!("SELECT count(*) {READER}")), "0\n");
+        }
+    });
+}
