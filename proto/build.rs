@@ -28,6 +28,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             &[
                 "CloneNode.neighbor",
                 "CloneNode.max_rate",
+                "CloneNode.source",
                 "PgBouncer.member",
                 "Validate.max_snapshot_ms",
                 "Analyze.stage",
@@ -45,6 +46,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "StageBalancer.on_new",
                 "ConvertMember.pauses_old",
                 "Validate.skips_rows",
+                "StartStandby.enable_checksums",
             ],
         ),
     ];

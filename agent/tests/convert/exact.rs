@@ -34,7 +34,13 @@ pub fn clone(node: &Node, upstream: &Node, slot: &str, system_identifier: u64) -
 
 pub fn standby(node: &Node, upstream: &Node, slot: &str, timeline: u32) -> Kind {
     let upstream = Some(conninfo(upstream));
-    Kind::StartStandby(StartStandby { node: Some(node.clone()), upstream, slot: slot.into(), timeline })
+    Kind::StartStandby(StartStandby {
+        node: Some(node.clone()),
+        upstream,
+        slot: slot.into(),
+        timeline,
+        enable_checksums: false,
+    })
 }
 
 pub fn halt(node: &Node) -> Kind {

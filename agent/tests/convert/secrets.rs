@@ -90,7 +90,7 @@ fn replication_password_never_leaves_its_passfile() {
             node: Some(node.clone()),
             upstream: Some(upstream),
             slot: "s1".into(),
-            timeline: 0,
+            ..StartStandby::default()
         };
         servers.step("start", Kind::StartStandby(start)).await.unwrap();
         assert!(processes().is_empty(), "{:?}", processes());

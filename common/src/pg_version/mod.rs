@@ -61,6 +61,7 @@ features! {
         NondeterministicCollations: "Nondeterministic collations.",
         OidColumns: "`oid` is an ordinary column, `pg_nextoid` exists, and no table is `WITH OIDS`.",
         PartitionFunctions: "`pg_partition_ancestors`.",
+        EnableChecksums: "`pg_checksums --enable`.",
         PlanCacheMode: "`plan_cache_mode`.",
         RecoverySettings: "Recovery is configured with ordinary settings and `standby.signal`, instead of `recovery.conf`.",
         RoleSenderTimeout: "`wal_sender_timeout` can be set for a role.",

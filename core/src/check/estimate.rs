@@ -61,14 +61,20 @@ impl Estimate {
             let seed = copy.seconds as f64 + cloning(standbys.min(1));
             (seed, copy.longest_wave as f64, copy.seconds as f64, seed)
         } else {
-            let seed = cloning(is_cloned(primary).into())
-                + cloning(standbys.div_ceil(options.parallel_clones as usize));
+            let order = super::Cloning::of(view);
+            let turns = order.turns(standbys);
+            // A standby serves clones only once it has caught up.
+            let standbys =
+                if order.is_tree && turns > 0 { turns as f64 * cloning(1) } else { cloning(turns) };
+            let mut seed = cloning(is_cloned(primary).into()) + standbys;
             let mut standstill = CONVERSION_SECONDS as f64;
             if view.cluster.method() == Method::Upgrade {
                 let tables: u64 = server.databases.iter().map(|database| database.tables).sum();
                 standstill += (tables / UPGRADED_TABLES_PER_SECOND) as f64 + pass(RELINK_RATE);
             }
-            if view.cluster.new.enable_checksums {
+            if order.has_early_checksums {
+                seed += pass(FILE_RATE) + drain(pass(FILE_RATE), wal_load);
+            } else if view.cluster.new.enable_checksums {
                 standstill += pass(FILE_RATE);
             }
             (seed, standstill, standstill, seed + standstill)

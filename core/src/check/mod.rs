@@ -3,6 +3,7 @@
 //! Each check has its own file in `checks/`; [`TABLE`] lists them.
 
 mod checks;
+mod cloning;
 mod describe;
 mod direct_clients;
 mod estimate;
@@ -18,6 +19,7 @@ mod sql_only;
 mod waivers;
 
 pub use checks::{TABLE, archives_nothing, files_needed};
+pub(crate) use cloning::Cloning;
 pub use describe::describe;
 pub use direct_clients::{Group, direct_clients};
 #[cfg(test)]

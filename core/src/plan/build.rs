@@ -10,7 +10,7 @@ use super::draft::{Draft, reverse_tag};
 use super::subject::Subject;
 use super::table::{After, At, Each, Row, rows};
 use super::types::{Phase, Plan, PlannedStep};
-use crate::check::{Facts, View, replicated};
+use crate::check::{Cloning, Facts, View, replicated};
 use crate::fleet::{ClusterSpec, Method};
 
 /// Why no plan can be built from these facts. `check` reports all problems.
@@ -65,7 +65,7 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
             }
         }
     }
-    limit_clones(&mut steps, cluster);
+    let steps = order_clones(steps, &draft);
     Ok(Plan {
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
@@ -79,19 +79,32 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
     })
 }
 
-/// Has the standbys take turns at the seed. A standby's slot waits too, because it would retain WAL meanwhile.
-fn limit_clones(steps: &mut Vec<PlannedStep>, cluster: &ClusterSpec) {
-    let row = |name| Row::find(Phase::Seed, name, Each::Replica);
-    let (Some(slot), Some(clone)) = (row("create_physical_slot"), row("clone_node")) else { return };
-    let remote = cluster.new.nodes.iter().skip(1).filter(|node| cluster.neighbor(node).is_none());
-    for (earlier, node) in remote.clone().zip(remote.skip(cluster.options.parallel_clones as usize)) {
-        let position = |row: &Row| steps.iter().position(|step| step.id == row.id(&node.name));
-        let (Some(from), Some(to)) = (position(slot), position(clone)) else { continue };
-        // A plan lists each step after those that it depends on.
-        let mut step = steps.remove(from);
-        step.after.push(clone.id(&earlier.name));
-        steps.insert(to - 1, step);
+/// Limits the clones that a server sends at a time. A standby's slot waits too, because it would retain WAL meanwhile.
+fn order_clones(mut steps: Vec<PlannedStep>, draft: &Draft<'_>) -> Vec<PlannedStep> {
+    let rows = ["create_physical_slot", "clone_node", "start_standby"];
+    let [Some(slot), Some(clone), Some(start)] = rows.map(|name| Row::find(Phase::Seed, name, Each::Replica))
+    else {
+        return steps;
+    };
+    let mut wait = |id: String, earlier: String| {
+        steps.iter_mut().filter(|step| step.id == id).for_each(|step| step.after.push(earlier.clone()));
+    };
+    for node in &draft.cluster.new.nodes {
+        let Some(earlier) = draft.earlier_clone(node) else { continue };
+        wait(slot.id(&node.name), clone.id(&earlier.name));
+        if draft.cloning.is_tree {
+            // The source catches up after the slot exists, so the clone needs no WAL from before the slot.
+            wait(start.id(&earlier.name), slot.id(&node.name));
+            wait(clone.id(&node.name), start.id(&earlier.name));
+        }
     }
+    // A plan lists each step after those that it depends on.
+    let mut ordered = Vec::new();
+    while !steps.is_empty() {
+        let next = steps.iter().position(|step| steps.iter().all(|other| !step.after.contains(&other.id)));
+        ordered.push(steps.remove(next.unwrap_or(0)));
+    }
+    ordered
 }
 
 fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<'a>, String> {
@@ -138,6 +151,7 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
         old_leader: leader.spec,
         upstream: upstream.spec,
         new_leader,
+        cloning: Cloning::of(view),
         adopts_seed: view.adopts_seed(),
         server,
         upstream_server: upstream.server(),
@@ -201,6 +215,12 @@ fn step(
         At::NewLeader => (&draft.new_leader.host, &draft.new_leader.agent),
         At::Node => subject.place(),
     };
+    let source = match subject {
+        Subject::New(node) if (row.phase, row.name) == (Phase::Seed, "clone_node") => {
+            draft.clone_source(node)
+        }
+        _ => None,
+    };
     let expand = |text: &str| {
         // A copy has no relinked standbys.
         let text = text
@@ -210,7 +230,7 @@ fn step(
         text.replace("{node}", subject.name())
             .replace("{upstream}", &draft.upstream.name)
             .replace("{old}", &draft.old_leader.name)
-            .replace("{leader}", &draft.new_leader.name)
+            .replace("{leader}", &source.unwrap_or(draft.new_leader).name)
     };
     Some(PlannedStep {
         id: row.id(subject.name()),

@@ -28,6 +28,7 @@ pub(super) struct Draft<'a> {
     pub new_leader: &'a NewNodeSpec,
     /// A Patroni already runs the seed as a standby cluster.
     pub adopts_seed: bool,
+    pub cloning: crate::check::Cloning,
     /// The old primary's server.
     pub server: &'a ServerFacts,
     /// The server of `upstream`. `None` if its agent did not report it.
@@ -103,6 +104,23 @@ impl Draft<'_> {
         } else {
             self.cluster.reach_new(self.new_leader)
         }
+    }
+
+    /// The standby that has to be cloned before this node.
+    pub fn earlier_clone(&self, node: &NewNodeSpec) -> Option<&NewNodeSpec> {
+        let mut remote =
+            self.cluster.new.nodes.iter().skip(1).filter(|node| self.cluster.neighbor(node).is_none());
+        let index = remote.clone().position(|other| other.name == node.name)?;
+        remote.nth(self.cloning.earlier(index)?)
+    }
+
+    /// The standby that is cloned instead of this node's upstream.
+    pub fn clone_source(&self, node: &NewNodeSpec) -> Option<&NewNodeSpec> {
+        self.earlier_clone(node).filter(|_| self.cloning.is_tree)
+    }
+
+    pub fn enables_checksums_on_seed(&self, node: &NewNodeSpec) -> bool {
+        self.cloning.has_early_checksums && node.name == self.new_leader.name
     }
 
     /// Each mapped tablespace with its path on the server that a new node is cloned from, and its path on the

@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod auto_conf;
+pub mod checksums;
 pub mod control;
 pub mod ctl;
 pub mod data_dir;

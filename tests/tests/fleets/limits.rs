@@ -108,3 +108,35 @@ async fn validation_reads_standbys_in_both_directions() -> Result<()> {
     s.fleet.passed();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn checksums_precede_the_slots_and_a_standby_serves_a_clone() -> Result<()> {
+    let mut options = switching::options(&[]);
+    options.fleet.new_nodes = ["n1", "n2", "n3"].map(String::from).into();
+    options.fleet.options.push(("parallel_clones".into(), "1".into()));
+    options.fleet.old.checksums = false;
+    options.fleet.old.settings.push(("wal_log_hints".into(), "on".into()));
+    let mut s = Scenario::begin(options).await?;
+    s.fleet.file.new_settings.push(("enable_checksums".into(), "true".into()));
+    s.fleet.apply().await?;
+    s.load(ledger::Options::light(20.0)).await?;
+    s.start().await?;
+    let seed = eventually("the last seed", TIMEOUT, async || {
+        let sql = "SELECT concat_ws(' ', current_setting('server_version_num')::int / 10000, \
+            current_setting('data_checksums'))";
+        Ok(s.fleet.new[2].value("postgres", sql).await.ok().flatten())
+    });
+    ensure!(seed.await? == "15 on");
+    s.fleet.wait_done(TIMEOUT).await?;
+    s.switch().await?;
+    let records = s.stop_load().await?;
+    s.prove_both_sides(Side::New, &records).await?;
+    s.finish().await?;
+    for node in s.fleet.new.iter().rev() {
+        node.stop(&s.fleet.base).await?;
+        let check = ["--check", "-D", &node.data_dir.to_string_lossy()];
+        s.fleet.base.run(node.bin_dir.join("pg_checksums"), &check).await?;
+    }
+    s.fleet.passed();
+    Ok(())
+}

@@ -137,7 +137,7 @@ async fn commit_record_at_slot_lsn_is_applied_exactly_once() -> Result<()> {
         node: Some(seed.clone()),
         upstream: Some(upstream.clone()),
         slot: slot.clone(),
-        timeline: 0,
+        ..StartStandby::default()
     };
     steps.act("n1", "start", Kind::StartStandby(start)).await?;
     let publish = Publish {

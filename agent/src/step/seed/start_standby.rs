@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
 use pgleap_host::pg::server_log::ServerLog;
 use pgleap_host::pg::standby::{self, Goal, Receiver};
-use pgleap_host::pg::{marker, settings};
+use pgleap_host::pg::{checksums, marker, settings};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::upstream;
 use pgleap_proto::Lsn;
@@ -15,6 +15,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, StandbyOutput, StartStandby, output};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::jobs::JobStatus;
 
 use crate::step::{Probe, Step};
 
@@ -66,6 +67,35 @@ impl StartStandbyStep {
         .await
     }
 
+    async fn needs_checksums(&self, cx: &Context) -> Result<bool> {
+        Ok(self.0.enable_checksums
+            && !self.is_left_as_found(cx)?
+            && !checksums::are_enabled(self.node()?).await?)
+    }
+
+    async fn catch_up(&self, cx: &Context) -> Result<()> {
+        let (node, upstream) = (self.node()?, self.upstream()?);
+        let manager = ctl::manager(node);
+        let log = ServerLog::from_now(node);
+        if manager.state().await? != ServerState::Stopped {
+            let session = self.session().await?;
+            if !self.has_requested_upstream(cx, &session).await? {
+                manager.stop(StopMode::Fast).await?;
+            }
+        }
+        if manager.state().await? == ServerState::Stopped {
+            let as_found = self.is_left_as_found(cx)?;
+            if !as_found {
+                standby::write_upstream(node, upstream, &self.0.slot)?;
+            }
+            let settings = if as_found { Vec::new() } else { standby::start_settings() };
+            manager.launch(&settings).await?;
+        }
+        let goal = Goal::all_of(&upstream::identify(node, upstream).await?, self.0.timeline);
+        cx.report.log("pgleap", format!("{} has WAL up to {}", upstream::place(upstream), goal.lsn));
+        standby::wait_for(cx, node, upstream, goal, &log).await.map(|_| ())
+    }
+
     fn output(receiver: &Receiver) -> Output {
         let standby = StandbyOutput { timeline: receiver.timeline, replay_lsn: receiver.replayed.0 };
         Output { kind: Some(output::Kind::Standby(standby)) }
@@ -97,33 +127,23 @@ impl Step for StartStandbyStep {
         let upstream = upstream::identify(node, self.upstream()?).await?;
         let receiver = standby::receiver(&session).await?;
         let caught_up = Goal::all_of(&upstream, self.0.timeline).reached(&receiver);
-        if caught_up && self.has_requested_upstream(cx, &session).await? {
+        if caught_up && self.has_requested_upstream(cx, &session).await? && !self.needs_checksums(cx).await? {
             return Ok(Probe::Done(Self::output(&receiver)));
         }
         Ok(Probe::Ready)
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let (node, upstream) = (self.node()?, self.upstream()?);
-        let manager = ctl::manager(node);
-        let log = ServerLog::from_now(node);
-        if manager.state().await? != ServerState::Stopped {
-            let session = self.session().await?;
-            if !self.has_requested_upstream(cx, &session).await? {
-                manager.stop(StopMode::Fast).await?;
+        let is_enabling = cx.jobs.status(checksums::JOB)? == JobStatus::Running;
+        if is_enabling || self.needs_checksums(cx).await? {
+            if !is_enabling {
+                // pg_checksums needs a clean shutdown, which a base backup has not had.
+                self.catch_up(cx).await?;
+                ctl::manager(self.node()?).stop(StopMode::Fast).await?;
             }
+            checksums::enable(cx, self.node()?).await?;
         }
-        if manager.state().await? == ServerState::Stopped {
-            let as_found = self.is_left_as_found(cx)?;
-            if !as_found {
-                standby::write_upstream(node, upstream, &self.0.slot)?;
-            }
-            let settings = if as_found { Vec::new() } else { standby::start_settings() };
-            manager.launch(&settings).await?;
-        }
-        let goal = Goal::all_of(&upstream::identify(node, upstream).await?, self.0.timeline);
-        cx.report.log("pgleap", format!("{} has WAL up to {}", upstream::place(upstream), goal.lsn));
-        standby::wait_for(cx, node, upstream, goal, &log).await.map(|_| ())
+        self.catch_up(cx).await
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
@@ -142,6 +162,7 @@ impl Step for StartStandbyStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let node = self.node()?;
+        cx.jobs.stop(checksums::JOB).await?;
         if marker::made_by_operation(cx, Path::new(&node.data_dir))? {
             ctl::manager(node).stop(StopMode::Fast).await?;
         }

@@ -1,8 +1,8 @@
 //! Enables data checksums on a new node. Every node does so itself, while all of them are stopped at the same
-//! checkpoint. `pg_checksums` writes the control file last, so an interrupted run is simply repeated.
+//! checkpoint.
 
 use async_trait::async_trait;
-use pgleap_host::pg::{control, program};
+use pgleap_host::pg::checksums;
 use pgleap_proto::step::{EnableChecksums, Output};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Result, required};
@@ -16,16 +16,13 @@ pub struct EnableChecksumsStep(pub EnableChecksums);
 impl Step for EnableChecksumsStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let node = required(&self.0.node, "node")?;
-        let data_dir = cx.confine(&node.data_dir)?;
-        let is_done = self.0.is_replaced || control::read(node, data_dir).await?.data_checksum_version > 0;
+        cx.confine(&node.data_dir)?;
+        let is_done = self.0.is_replaced || checksums::are_enabled(node).await?;
         Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let node = required(&self.0.node, "node")?;
-        cx.jobs
-            .run("pg_checksums", &program(node, "pg_checksums").args(["--enable", "-D", &node.data_dir]))
-            .await
+        checksums::enable(cx, required(&self.0.node, "node")?).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
@@ -33,6 +30,6 @@ impl Step for EnableChecksumsStep {
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
-        cx.jobs.stop("pg_checksums").await
+        cx.jobs.stop(checksums::JOB).await
     }
 }

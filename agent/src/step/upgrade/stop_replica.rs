@@ -145,6 +145,9 @@ fn difference(node: &Node, replica: &ControlData, leader: &ControlData) -> Strin
         let (ours, theirs) = (Lsn(replica.checkpoint_lsn), Lsn(leader.checkpoint_lsn));
         found.push(format!("latest checkpoint {ours} instead of {theirs}"));
     }
+    if replica.data_checksum_version != leader.data_checksum_version {
+        found.push("another setting of data checksums".to_owned());
+    }
     if replica.state != "shut down in recovery" {
         found.push(format!("state \"{}\" instead of \"shut down in recovery\"", replica.state));
     }
@@ -175,6 +178,7 @@ mod tests {
         assert_eq!(difference(&node, &control(), &leader), "");
         for (changed, word) in [
             (ControlData { checkpoint_lsn: 0x2DFA_9410, ..control() }, "0/2DFA9410 instead of 0/2DFA9538"),
+            (ControlData { data_checksum_version: 1, ..control() }, "data checksums"),
             (ControlData { timeline: 1, ..control() }, "timeline 1"),
             (ControlData { system_identifier: 8, ..control() }, "system identifier 8"),
             (ControlData { state: "in archive recovery".into(), ..control() }, "in archive recovery"),

@@ -3,7 +3,7 @@
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{
-    Action, CheckUpgrade, CloneNode, CreatePhysicalSlot, InitNew, SeedByPatroni, StartStandby,
+    Action, CheckUpgrade, CloneNode, CloneSource, CreatePhysicalSlot, InitNew, SeedByPatroni, StartStandby,
     TakeFromPatroni,
 };
 
@@ -32,6 +32,10 @@ pub(in crate::plan) fn clone_seed(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
         upstream_data_dir: draft.upstream_node_of(node).data_dir,
         neighbor: draft.neighbor(node).filter(|_| node.borrow.is_none()),
         max_rate: draft.cluster.options.clone_rate,
+        source: draft.clone_source(node).map(|source| CloneSource {
+            server: Some(draft.cluster.reach_new(source)),
+            data_dir: source.seed_dir.clone(),
+        }),
         ..CloneNode::default()
     }))
 }
@@ -42,6 +46,7 @@ pub(in crate::plan) fn start_seed(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
         upstream: Some(draft.upstream_of(node)),
         slot: draft.physical_slot(node),
         timeline: 0,
+        enable_checksums: draft.enables_checksums_on_seed(node),
     }))
 }
 

@@ -110,6 +110,7 @@ pub(in crate::plan) fn clone_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Actio
         replace: draft.cluster.has_separate_seed(),
         neighbor: None,
         max_rate: draft.cluster.options.clone_rate,
+        source: None,
         upstream_data_dir: draft.leader_node().data_dir,
     }))
 }

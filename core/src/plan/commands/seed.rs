@@ -91,12 +91,15 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
         return vec![format!("# nothing to do: Patroni has created {}", node.name)];
     }
     let seed = draft.cluster.seed(node);
+    let (server, slot) = match draft.clone_source(node) {
+        Some(source) => (draft.cluster.reach_new(source), String::new()),
+        None => (draft.upstream_of(node), format!(" -S {} -R", draft.physical_slot(node))),
+    };
     let mut command = format!(
-        "{} -D {} -d {} -S {} -R -X stream -c fast -P",
+        "{} -D {} -d {}{slot} -X stream -c fast -P",
         program(&seed, "pg_basebackup"),
         sh(&seed.data_dir),
-        sh(&conninfo(&draft.upstream_of(node), None, "")),
-        draft.physical_slot(node),
+        sh(&conninfo(&server, None, "")),
     );
     command.extend(draft.cluster.options.clone_rate.map(|rate| format!(" -r {}k", rate >> 10)));
     for map in draft.cloned_tablespaces(node) {
@@ -107,10 +110,14 @@ pub(in crate::plan) fn clone(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
 
 pub(in crate::plan) fn start(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let seed = draft.cluster.seed(node);
-    vec![
-        start_server(&seed, &format!("-p {} -k {}", seed.port, seed.socket_dir)),
-        psql(&seed, "postgres", &["SELECT pg_last_wal_replay_lsn()".to_owned()]),
-    ]
+    let start = start_server(&seed, &format!("-p {} -k {}", seed.port, seed.socket_dir));
+    let mut commands = vec![start.clone()];
+    if draft.enables_checksums_on_seed(node) {
+        let enable = format!("{} --enable -D {}", program(&seed, "pg_checksums"), sh(&seed.data_dir));
+        commands.extend([super::stop_server(&seed), enable, start]);
+    }
+    commands.push(psql(&seed, "postgres", &["SELECT pg_last_wal_replay_lsn()".to_owned()]));
+    commands
 }
 
 pub(in crate::plan) fn init_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
@@ -136,7 +143,7 @@ pub(in crate::plan) fn init_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<St
     if segment != 0 && segment != 16 {
         command.push_str(&format!(" --wal-segsize={segment}"));
     }
-    match setting("data_checksums") {
+    match if draft.cloning.has_early_checksums { "on" } else { setting("data_checksums") } {
         "on" => command.push_str(" --data-checksums"),
         // Since 18 initdb enables checksums by default. Older versions do not have this option.
         _ if PgVersion(new.major).has(Feature::ChecksumsByDefault) => {

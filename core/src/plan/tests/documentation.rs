@@ -10,7 +10,7 @@ fn the_documentation_is_the_table() {
          This page is generated from the step table in `core/src/plan/table/`, and a test fails if it is out of date.\n\
          To regenerate it, run `PGLEAP_UPDATE_GOLDEN=1 cargo test -p pgleap-core the_documentation`.\n\n\
          A step starts as soon as all steps under *depends on* are done, so standbys are processed in parallel.\n\
-         Only [`parallel_clones`](fleet-file.md#clusteroptions) of them are seeded at a time.\n\
+         [`parallel_clones`](fleet-file.md#clusteroptions) decides the order and sources of their seeds.\n\
          `cancel` undoes every started step in reverse order. An empty *undo* means that there is nothing to undo.\n\
          `finish` undoes only the steps that are needed while both clusters exist. A *move* and a [*copy*](copy.md)\n\
          skip some steps; a step that depends on a skipped one inherits its dependencies.\n\n\

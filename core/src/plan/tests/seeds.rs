@@ -85,6 +85,8 @@ fn actions_name_patroni_only_from_the_handover_on() {
 fn standbys_take_turns_at_the_seed_with_a_limited_rate() {
     let mut case = case(2, 9, 0);
     case.cluster.options.clone_rate = Some(100 << 20);
+    // A clone of this standby would lack its configuration.
+    case.cluster.new.nodes[1].seed_config_file = "/etc/seed.conf".into();
     let plan = plan(&case);
     for n in 1..9 {
         let before = ancestors(&plan, &format!("seed.create_physical_slot/new-{n}"));
@@ -97,5 +99,37 @@ fn standbys_take_turns_at_the_seed_with_a_limited_rate() {
             assert_eq!(clone.max_rate, Some(100 << 20));
             assert!(step.commands.concat().contains(" -r 102400k"), "{}", step.id);
         }
+    }
+}
+
+#[test]
+fn standbys_serve_further_clones_once_they_have_passed_their_slots() {
+    let case = case(2, 9, 0);
+    let plan = plan(&case);
+    for (n, source) in (1..).zip([0, 0, 1, 1, 2, 2, 3, 3]) {
+        let step = plan.step(&format!("seed.clone_node/new-{n}")).unwrap();
+        let Some(Kind::CloneNode(clone)) = step.action.kind.clone() else { panic!("{n}") };
+        let server = clone.source.map_or(clone.upstream, |source| source.server).unwrap();
+        assert_eq!(server.host, case.cluster.new.nodes[source].address);
+        let started = format!("seed.start_standby/new-{source}");
+        assert!(ancestors(&plan, &step.id).contains(started.as_str()), "{n}");
+        let slot = format!("seed.create_physical_slot/new-{n}");
+        assert_eq!(ancestors(&plan, &started).contains(slot.as_str()), source > 0);
+    }
+}
+
+#[test]
+fn seed_gets_checksums_only_if_that_is_safe_and_all_standbys_inherit_them() {
+    for (hints, adopts, expected) in [("on", false, 1), ("off", false, 0), ("on", true, 0)] {
+        let mut case = case(3, 2, 0);
+        case.cluster.new.enable_checksums = true;
+        case.server(0).settings.insert("data_checksums".into(), "off".into());
+        case.server(0).settings.insert("wal_log_hints".into(), hints.into());
+        if adopts {
+            case.adopt(1, 0);
+        }
+        let kinds = plan(&case).steps.into_iter().filter_map(|step| step.action.kind);
+        let early = kinds.filter(|kind| matches!(kind, Kind::StartStandby(start) if start.enable_checksums));
+        assert_eq!(early.count(), expected, "{hints} {adopts}");
     }
 }

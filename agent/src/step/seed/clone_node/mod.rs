@@ -102,14 +102,27 @@ impl CloneNodeStep {
         Ok(record)
     }
 
-    fn basebackup(&self, origin: &Origin) -> Result<Program> {
-        let (node, upstream) = (self.node()?, self.upstream()?);
+    /// The standby to take the base backup from. A password file or a firewall may provide only for the upstream.
+    async fn source(&self, cx: &Context) -> Result<Option<&Conninfo>> {
+        let Some(server) = self.0.source.as_ref().and_then(|source| source.server.as_ref()) else {
+            return Ok(None);
+        };
+        let reached = upstream::identify(self.node()?, server).await;
+        let log = |error: &StepError| {
+            cx.report.log("pgleap", format!("cloning the upstream server instead: {error}"))
+        };
+        Ok(reached.inspect_err(log).ok().map(|_| server))
+    }
+
+    fn basebackup(&self, origin: &Origin, source: Option<&Conninfo>) -> Result<Program> {
+        let (node, upstream) = (self.node()?, source.unwrap_or(self.upstream()?));
         let moved = origin.tablespaces.iter().filter(|space| space.from != space.to);
         Ok(program(node, "pg_basebackup")
             .args(["-D", &node.data_dir, "-d", &conninfo(upstream, None, &node.name)])
             .args(["--checkpoint=fast", "--wal-method=stream", "--no-password"])
             .args(PgVersion(node.major).has(Feature::BackupManifests).then_some("--no-manifest"))
-            .args(["--progress", "--verbose", "--slot", &self.0.slot])
+            .args(["--progress", "--verbose"])
+            .args(source.is_none().then_some(["--slot", &self.0.slot]).into_iter().flatten())
             .args(self.0.max_rate.map(|rate| format!("--max-rate={}k", rate >> 10)))
             .args(moved.map(|space| progress::mapping(&space.from, &space.to))))
     }
@@ -151,7 +164,8 @@ impl CloneNodeStep {
                 report.progress(done, all, "bytes", "pg_basebackup");
             }
         };
-        let run = cx.jobs.run_observed(JOB, &self.basebackup(origin)?, &mut observe).await;
+        let basebackup = self.basebackup(origin, self.source(cx).await?)?;
+        let run = cx.jobs.run_observed(JOB, &basebackup, &mut observe).await;
         run.map_err(|error| self.detect_full_disk(error, total))
     }
 
@@ -220,7 +234,8 @@ impl CloneNodeStep {
         standby::write_identity(node)?;
         standby::write_upstream(node, self.upstream()?, &self.0.slot)?;
         let source = self.neighbor(cx).map_or(&self.0.upstream_data_dir, |neighbor| &neighbor.data_dir);
-        if !source.is_empty() {
+        let standby = self.0.source.as_ref().map(|source| &source.data_dir);
+        for source in standby.into_iter().chain([source]).filter(|source| !source.is_empty()) {
             for line in paths::correct(node, Path::new(source)).await? {
                 cx.report.log("pgleap", line);
             }
