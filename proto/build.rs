@@ -46,6 +46,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "StageBalancer.on_new",
                 "ConvertMember.pauses_old",
                 "Validate.skips_rows",
+                "CreateMarker.is_cloned",
                 "StartStandby.enable_checksums",
             ],
         ),

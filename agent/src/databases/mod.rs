@@ -189,6 +189,7 @@ impl<'a> Database<'a> {
             reverse_tag: cluster.reverse_tag.clone(),
             databases: vec![database.to_owned()],
             inherited: false,
+            is_cloned: false,
             ddl: DdlPolicy::Carry.into(),
             logins: vec![cluster.old_login.clone(), cluster.new_login.clone()],
             manual_resync: self.request.manual_resync,

@@ -119,7 +119,7 @@ impl HeartbeatWriter {
 
     async fn write(&mut self, node: &Node, tag: &str, side: Side, databases: &[String]) -> Vec<Result<()>> {
         let (sessions, update) = (&self.sessions, statements::beat(tag, side.name()));
-        let unflushed = format!("{update} AND set_config('synchronous_commit', 'off', true) IS NOT NULL");
+        let unflushed = format!("{update} FROM set_config('synchronous_commit', 'off', true)");
         let beat = async |database: &String, update: &str| {
             let context =
                 || format!("could not write the marker of database \"{database}\" on node {}", node.name);

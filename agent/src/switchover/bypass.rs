@@ -20,6 +20,8 @@ const REST_FACTOR: u32 = 10;
 /// Statements replace the reader until the slot's `restart_lsn` has reached `until`.
 pub(super) struct Bypass {
     pub until: Lsn,
+    /// A check up to here has failed, so pgoutput has to decide.
+    pub suspect_until: Lsn,
     /// The oldest open transaction at the last step.
     oldest_xid: i64,
     next_step: Instant,
@@ -33,7 +35,12 @@ impl Bypass {
     /// `None`: the server lacks the plugin or a free slot, or another tool has an origin.
     pub async fn begin(view: &View, database: &Database, until: Lsn) -> Option<Bypass> {
         let is_possible = has_no_local_writes(view, database, Lsn(1)).await;
-        is_possible.then(|| Bypass { until, oldest_xid: 0, next_step: Instant::now() })
+        is_possible.then(|| Bypass {
+            until,
+            suspect_until: Lsn::INVALID,
+            oldest_xid: 0,
+            next_step: Instant::now(),
+        })
     }
 
     pub async fn is_due(&mut self, database: &Database) -> Result<bool> {

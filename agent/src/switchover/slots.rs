@@ -14,7 +14,7 @@ use pgleap_proto::traffic::{Cluster, Side, SlotAt, StrayRows};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::sessions::{Database, Sessions, flushed, make_durable};
 use super::slot_reader::{self, ATTEMPT_TIMEOUT, Blocked, Followed, IdleSlot};
@@ -210,6 +210,7 @@ async fn advance_step(
     let mut at = SlotAt { database: database.facts.database.clone(), slot: name, lsn: confirmed.0 };
     if confirmed < position
         && let IdleSlot { bypass: Some(bypass), blocked: None, .. } = &mut *idle
+        && confirmed >= bypass.suspect_until
     {
         if !bypass.is_due(database).await? && count == Count::WhenDue {
             return Ok((at, Some(Vec::new())));
@@ -222,6 +223,7 @@ async fn advance_step(
             database.limit(LOCKED_STATEMENT_TIMEOUT).await?;
             return Ok((at, None));
         }
+        bypass.suspect_until = position;
     }
     let end = match (&idle.blocked, followed) {
         _ if confirmed >= position => return Ok((at, None)),
@@ -263,6 +265,7 @@ async fn has_bypass(view: &View, sessions: &Sessions) -> bool {
 pub(super) async fn pass_backlog(view: &View, sessions: &Sessions, side: Side) -> Result<()> {
     let session = sessions.any()?;
     let end = flushed(session).await?;
+    let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     let is_behind = |slot: &Slot| bypass::is_worthwhile(session.version(), end.since(slot.restart));
     for _ in 0..3 {
         // The preparation reports a node that is not idle, or resumes its subscriptions.
@@ -272,7 +275,11 @@ pub(super) async fn pass_backlog(view: &View, sessions: &Sessions, side: Side) -
             break;
         }
         running_transactions::note_before(view.node(), session).await?;
-        advance_idle(&view.cluster, view.node(), side).await?;
+        // It must keep the slots locked until its statements have ended, and the next attempt needs its progress.
+        let (cluster, node) = (view.cluster.clone(), view.node().clone());
+        let round = tokio::spawn(async move { advance_idle(&cluster, &node, side).await });
+        let round = timeout_at(deadline, round).await.map_err(|_| slot_reader::unfinished(view))?;
+        round.with_context(|| "could not advance the idle slots")??;
     }
     Ok(())
 }

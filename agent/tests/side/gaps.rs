@@ -2,8 +2,8 @@
 
 use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::step::of;
-use pgleap_common::statements::beat;
 use pgleap_common::statements::ddl::LOST;
+use pgleap_common::statements::{beat, record_positions};
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp};
@@ -221,10 +221,10 @@ fn only_tables_of_the_skipped_transactions_are_compared() {
             pair_with(&["aborted", "early", "emptied", "nested", "untouched"].map(create).concat()).await;
         resync_automatically(&pair);
         pair.old.sql("app", "SELECT pg_create_physical_replication_slot('keeps_wal', true)");
-        pair.old.sql("app", "CHECKPOINT");
+        pair.old.sql("app", &format!("{}; CHECKPOINT", record_positions(TAG)));
         pair.old.sql("app", "BEGIN; SAVEPOINT s; INSERT INTO early VALUES (1); PREPARE TRANSACTION 'early'");
         pair.old.sql("app", "INSERT INTO untouched VALUES (1); SELECT pg_switch_wal(); CHECKPOINT");
-        let script = "COMMIT PREPARED 'early'; TRUNCATE emptied; \
+        let script = "COMMIT PREPARED 'early'; BEGIN; LOCK emptied; SAVEPOINT s; TRUNCATE emptied; COMMIT; \
             BEGIN; SAVEPOINT a; INSERT INTO aborted VALUES (1); ROLLBACK TO a; INSERT INTO nested VALUES (1); COMMIT";
         assert_eq!(compared_after_skipping(&pair, script).await, "early emptied nested");
 

@@ -223,6 +223,7 @@ fn create_marker_in(node: &Node, inherited: bool, databases: &[&str]) -> Kind {
         tag: TAG.into(),
         databases,
         inherited,
+        is_cloned: false,
         ddl: DdlPolicy::Carry.into(),
         reverse_tag: format!("{TAG}_r"),
         logins: vec!["follower".into()],

@@ -24,10 +24,7 @@ fn marker_table_is_created_detected_and_removed_by_undo() {
         for database in DATABASES {
             let rows =
                 server.sql(database, &format!("SELECT side, mark FROM {TAG}.marker ORDER BY side DESC"));
-            assert_eq!(
-                rows.trim(),
-                "old, position|0\nold, heartbeats|0\nold|0\nnew, position|0\nnew, heartbeats|0\nnew|0"
-            );
+            assert_eq!(rows.trim(), "old, heartbeats|0\nold|0\nnew, heartbeats|0\nnew|0");
         }
         place.undo(create_marker(&server.node, false)).await;
         assert_eq!(server.sql("app", &format!("SELECT to_regnamespace('{TAG}') IS NULL")).trim(), "t");

@@ -81,10 +81,17 @@ pub fn create_marker(schema: &str) -> Vec<String> {
         ),
         format!(
             "INSERT INTO {schema}.marker VALUES ('old', now(), 0), ('new', now(), 0), ('old, heartbeats', now(), 0), \
-             ('new, heartbeats', now(), 0), ('old, position', now(), 0), ('new, position', now(), 0) \
-             ON CONFLICT DO NOTHING"
+             ('new, heartbeats', now(), 0) ON CONFLICT DO NOTHING"
         ),
     ]
+}
+
+/// Adds the rows in which heartbeats record their WAL position. Both clusters need them, or neither.
+pub fn record_positions(schema: &str) -> String {
+    format!(
+        "INSERT INTO {}.marker VALUES ('old, position', now(), 0), ('new, position', now(), 0) ON CONFLICT DO NOTHING",
+        ident(schema)
+    )
 }
 
 /// The heartbeat of the publisher: `old` or `new`.
@@ -95,9 +102,10 @@ pub fn beat(schema: &str, side: &str) -> String {
     format!(
         "WITH first AS (UPDATE {0}.marker SET at = pg_catalog.clock_timestamp() WHERE side = {1} RETURNING at), \
          counted AS (UPDATE {0}.marker SET at = first.at, mark = mark + 1 FROM first WHERE side = {2} \
-           RETURNING first.at) \
-         UPDATE {0}.marker SET at = counted.at, mark = pg_catalog.pg_current_wal_insert_lsn() - '0/0' \
-         FROM counted WHERE side = {3}",
+           RETURNING first.at), \
+         located AS (UPDATE {0}.marker SET at = counted.at, mark = pg_catalog.pg_current_wal_insert_lsn() - '0/0' \
+           FROM counted WHERE side = {3}) \
+         SELECT",
         ident(schema),
         literal(side),
         literal(&format!("{side}, heartbeats")),

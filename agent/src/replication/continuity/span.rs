@@ -100,10 +100,12 @@ async fn written(
     xids: &HashSet<u32>,
     database: u32,
 ) -> Result<(Lsn, BTreeSet<(u32, u32)>)> {
-    let mut first = range.end;
+    let end = range.end;
+    let mut first = end;
     let mut files = BTreeSet::new();
     wal.parse(range, None, |record| {
-        if record.xid().is_some_and(|xid| xids.contains(&xid)) {
+        // A subtransaction has no ID yet when it truncates a table that its parent has locked.
+        if record.xid().map_or_else(|| first < end && record.created().is_some(), |xid| xids.contains(&xid)) {
             first = first.min(record.lsn()?);
             let own = record.files()?.into_iter().filter(|[_, of, _]| *of == database);
             files.extend(own.map(|[space, _, file]| (space, file)));

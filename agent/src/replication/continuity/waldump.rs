@@ -183,10 +183,14 @@ impl Record<'_> {
         field(self.0, "lsn:")
     }
 
+    /// The path of the file that it creates.
+    pub fn created(&self) -> Option<&str> {
+        Some(self.0.strip_prefix("rmgr: Storage")?.split_once("desc: CREATE ")?.1)
+    }
+
     /// The files of its blocks, or the one that it creates.
     pub fn files(&self) -> Option<Vec<[u32; 3]>> {
-        let created = self.0.strip_prefix("rmgr: Storage").and_then(|rest| rest.split_once("desc: CREATE "));
-        let Some((_, path)) = created else {
+        let Some(path) = self.created() else {
             return Some(self.blocks()?.into_iter().map(|(file, _)| file).collect());
         };
         let (space, database, file) = match Vec::from_iter(path.trim().split('/'))[..] {

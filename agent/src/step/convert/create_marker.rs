@@ -225,6 +225,9 @@ impl Step for CreateMarkerStep {
             cx.report.progress(done as u64, total, "databases", database);
             let session = self.connect(database).await?;
             let mut statements = statements::create_marker(&self.0.tag).join("; ");
+            if self.0.is_cloned {
+                statements = format!("{statements}; {}", statements::record_positions(&self.0.tag));
+            }
             let schema_state = self.schema_state(&session, database).await?;
             if schema_state == SchemaState::Missing {
                 // A user who knows the name could create the schema at this moment.

@@ -16,6 +16,12 @@ fn run(view: &View<'_>) -> Verdict {
     let shown = |version: u32| if version == 0 { "off" } else { "on" };
     let old = view.old.iter().filter_map(|n| Some((&n.spec.name, n.facts?.control.as_ref()?)));
     let seeds = view.new.iter().filter_map(|n| Some((&n.spec.name, n.seed?.control.as_ref()?)));
+    let has_hints =
+        view.leader()?.server().is_some_and(|server| super::setting(server, "wal_log_hints") == "on");
+    let are_enabled_early = view.cluster.new.enable_checksums
+        && has_hints
+        && seeds.clone().all(|(_, control)| control.data_checksum_version > 0);
+    let seeds = seeds.filter(|_| !are_enabled_early);
     let mut problems = Vec::new();
     for (name, control) in old.chain(seeds) {
         if control.data_checksum_version != leader.data_checksum_version {

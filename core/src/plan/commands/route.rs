@@ -13,7 +13,11 @@ use super::stop_server;
 use crate::fleet::{BalancerSpec, NewNodeSpec, OldNodeSpec, PoolerKind, PoolerSpec};
 
 pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
-    let (old, statements) = (draft.old_leader_node(), statements::create_marker(draft.tag));
+    let old = draft.old_leader_node();
+    let mut statements = statements::create_marker(draft.tag);
+    if draft.cluster.method() != crate::fleet::Method::Copy {
+        statements.push(statements::record_positions(draft.tag));
+    }
     let mut commands: Vec<String> =
         draft.slots.iter().map(|slot| psql(&old, &slot.database, &statements)).collect();
     let ddl = ddl::create(
