@@ -74,10 +74,19 @@ impl Api {
             pattern: name.clone(),
             is_excluded,
         });
-        for command in
-            change.map(|change| Command::change_database(known, change)).into_iter().chain(exclusion)
+        let caller_name = caller.peer.to_string();
+        if let Some(change) = change
+            && let Err(refusal) =
+                self.raft.propose(&caller_name, None, Command::change_database(known, change)).await
         {
-            self.raft.propose(&caller.peer.to_string(), None, command).await.map_err(refused)?;
+            // The driver may have begun the same change while the agents were checking it.
+            let state = self.raft.read().await.map_err(refused)?.state;
+            if !matches!(requested_change(find(&state, &known.id)?, &found, name, wanted), Ok(None)) {
+                return Err(refused(refusal));
+            }
+        }
+        if let Some(exclusion) = exclusion {
+            self.raft.propose(&caller_name, None, exclusion).await.map_err(refused)?;
         }
         self.audit.done(caller).await?;
         Ok(SetDatabaseReply { operation: known.id.clone(), is_pending })
