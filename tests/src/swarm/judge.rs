@@ -26,7 +26,11 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
             .base
             .run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions", "--quote-all-identifiers"])
             .await?;
-        for line in lines(&dump) {
+        let mut lines = lines(&dump);
+        if scenario.fleet.file.old_version < 14 {
+            describe_public_schemas(server, &mut lines).await?;
+        }
+        for line in lines {
             counts.entry(line).or_default()[at] += 1;
         }
     }
@@ -36,6 +40,21 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
         differing.map(|(line, [old, new])| format!("old {old}, new {new}: {line:.300}")).take(40),
     );
     ensure!(differing.is_empty(), "the dumps differ:\n{}", differing.join("\n"));
+    Ok(())
+}
+
+/// Replaces the lines about schema `public` in new databases by their effect, for versions without `pg_database_owner`.
+async fn describe_public_schemas(server: &Server, lines: &mut Vec<String>) -> Result<()> {
+    let is_public = |line: &str| {
+        line.contains(" public; Type: SCHEMA;") || line.contains(" SCHEMA \"public\"; Type: ACL;")
+    };
+    lines.retain(|line| !(line.starts_with("\"swarm_") && is_public(line)));
+    let sql = "SELECT concat(datname, ' ', replace(concat(nspowner::regrole, nspacl), 'pg_database_owner', \
+        datdba::regrole::text)) FROM pg_namespace, pg_database WHERE nspname = 'public' AND datname = current_database()";
+    let databases = "SELECT datname::text FROM pg_database WHERE datname ~ '^swarm_'";
+    for database in server.connect("postgres").await?.query(databases, &[]).await? {
+        lines.extend(server.value(database.get(0), sql).await?);
+    }
     Ok(())
 }
 

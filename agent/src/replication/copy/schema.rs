@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
-use pgleap_postgres::Server;
 use pgleap_postgres::run_as::restore;
 use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::{Server, labels};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -38,6 +38,12 @@ const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relnam
       '[]')::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
     WHERE CASE WHEN c.oid >= 16384 AND relkind IN ('r', 'm') \
       AND relpersistence = 'p' THEN pg_relation_size(c.oid) > 0 END";
+
+/// The database's owner, if schema `public` belongs to `pg_database_owner`.
+const PUBLIC_OWNER: &str = "SELECT pg_get_userbyid(datdba)::text FROM pg_database, pg_namespace \
+    WHERE datname = current_database() AND nspname = 'public' AND nspowner = to_regrole('pg_database_owner')";
+/// Begins the statements for a subscriber that lacks this role.
+const REPLACE_PUBLIC_OWNER: &str = "/* pg_database_owner */ ALTER SCHEMA public OWNER TO";
 
 fn refusal(message: String) -> StepError {
     StepError::new(Code::DatabaseNotChanged, message)
@@ -176,6 +182,13 @@ async fn describe(
         .with_context(|| "could not read the catalogs")?;
     let script = pg_dump(node, database, (tag, major), state_dir).await?;
     let mut statements = [public_schema(node.major, major), &portable(&script)].concat();
+    if !PgVersion(major).has(Feature::DatabaseOwnerRole) {
+        let owner =
+            session.query_opt(PUBLIC_OWNER, &[]).await.with_context(|| "could not read the catalogs")?;
+        if let Some(owner) = owner {
+            statements = format!("{REPLACE_PUBLIC_OWNER} {}; {statements}", ident(owner.get(0)));
+        }
+    }
     if PgVersion(major).has(Feature::MaintainPrivilege) && !session.version().has(Feature::MaintainPrivilege)
     {
         statements += include_str!("revoke_maintain.sql");
@@ -241,5 +254,10 @@ fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
 pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()> {
     let session = globals::for_changes(sql::connect(node, database).await?).await?;
     let context = || format!("could not restore the schema on node {}", node.name);
+    if statements.starts_with(REPLACE_PUBLIC_OWNER) {
+        // The schema comparison reads this label.
+        let key = "SELECT 'public owner ' || oid FROM pg_database WHERE datname = current_database()";
+        labels::put(&session, session.query_one(key, &[]).await.with_context(context)?.get(0), &true).await?;
+    }
     restore::schema(&session, statements).await.with_context(context)
 }

@@ -39,10 +39,13 @@ r AS @materialized() (
 
 /// What each database has.
 pub(super) const IN_DATABASE: [Query; 27] = [
+    // In a database that was copied to version 13 or earlier, its owner stands for pg_database_owner.
     Query {
         what: "schemas",
         aspects: &["owner", "comment"],
-        sql: "SELECT 'schema', '', n.nspname, '', '', '', 'OWNER TO ' || pg_get_userbyid(n.nspowner),
+        sql: "SELECT 'schema', '', n.nspname, '', '', '', 'OWNER TO ' || coalesce(
+  (SELECT 'pg_database_owner'::text FROM pg_database d JOIN pg_shseclabel ON provider = 'pgleap public owner ' || d.oid
+   WHERE datname = current_database() AND datdba = n.nspowner AND n.nspname = 'public'), pg_get_userbyid(n.nspowner)),
   'COMMENT ' || quote_literal(obj_description(n.oid, 'pg_namespace')) FROM n",
     },
     // The replica identity is the table's own, also while pgleap has replaced it. It notes that as the
