@@ -218,18 +218,18 @@ fn only_tables_of_the_skipped_transactions_are_compared() {
     scenario("gaps::only_tables_of_the_skipped_transactions_are_compared", async || {
         let create = |name| format!("CREATE TABLE {name} (id int); INSERT INTO {name} VALUES (0);");
         let pair =
-            pair_with(&["aborted", "early", "emptied", "nested", "untouched"].map(create).concat()).await;
+            pair_with(&["aborted", "early", "emptied", "nested", "quiet"].map(create).concat()).await;
         resync_automatically(&pair);
         pair.old.sql("app", "SELECT pg_create_physical_replication_slot('keeps_wal', true)");
         pair.old.sql("app", &format!("{}; CHECKPOINT", record_positions(TAG)));
         pair.old.sql("app", "BEGIN; SAVEPOINT s; INSERT INTO early VALUES (1); PREPARE TRANSACTION 'early'");
-        pair.old.sql("app", "INSERT INTO untouched VALUES (1); SELECT pg_switch_wal(); CHECKPOINT");
+        pair.old.sql("app", "INSERT INTO quiet VALUES (1); SELECT pg_switch_wal(); CHECKPOINT");
         let script = "COMMIT PREPARED 'early'; BEGIN; LOCK emptied; SAVEPOINT s; TRUNCATE emptied; COMMIT; \
             BEGIN; SAVEPOINT a; INSERT INTO aborted VALUES (1); ROLLBACK TO a; INSERT INTO nested VALUES (1); COMMIT";
         assert_eq!(compared_after_skipping(&pair, script).await, "early emptied nested");
 
         // The WAL names a file that no longer belongs to the table.
         let script = "INSERT INTO nested VALUES (2); VACUUM FULL nested";
-        assert!(compared_after_skipping(&pair, script).await.contains("untouched"));
+        assert!(compared_after_skipping(&pair, script).await.contains("quiet"));
     });
 }

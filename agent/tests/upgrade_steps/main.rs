@@ -144,6 +144,7 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     let map =
         TablespaceMap { from: n1.node.tablespaces[0].to.clone(), to: n2.node.tablespaces[0].to.clone() };
     let clone = Kind::CloneNode(CloneNode {
+        source: None,
         neighbor: None,
         max_rate: Some(1 << 30),
         node: Some(Node { tablespaces: vec![map], ..n2.node.clone() }),
