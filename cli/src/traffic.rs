@@ -104,6 +104,9 @@ fn rows(out: &Out, comparison: &Comparison) -> String {
     let result = match differing {
         0 if comparison.tables == 0 => format::NOT_COMPARED.to_owned(),
         0 => format!("{tables} identical on both clusters"),
+        _ if comparison.unresolved == Some(0) => {
+            format!("{differing} of {tables} differed, which is resolved")
+        }
         _ => out.paint(Tone::Bad, &format!("{differing} of {tables} DIFFERENT")),
     };
     let open = match unresolved_tables.as_slice() {
