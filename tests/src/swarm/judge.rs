@@ -45,12 +45,11 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
 
 /// Replaces the lines about schema `public` in new databases by their effect, for versions without `pg_database_owner`.
 async fn describe_public_schemas(server: &Server, lines: &mut Vec<String>) -> Result<()> {
-    let is_public = |line: &str| {
-        line.contains(" public; Type: SCHEMA;") || line.contains(" SCHEMA \"public\"; Type: ACL;")
-    };
+    let is_public =
+        |line: &str| line.contains(" public; Type: SCHEMA;") || line.contains(" SCHEMA \"public\"; Type: ");
     lines.retain(|line| !(line.starts_with("\"swarm_") && is_public(line)));
-    let sql = "SELECT concat(datname, ' ', replace(concat(nspowner::regrole, nspacl), 'pg_database_owner', \
-        datdba::regrole::text)) FROM pg_namespace, pg_database WHERE nspname = 'public' AND datname = current_database()";
+    let sql = "SELECT concat(datname, ' ', replace(concat(nspowner::regrole, nspacl, obj_description(n.oid)), 'pg_database_owner', \
+        datdba::regrole::text)) FROM pg_namespace n, pg_database WHERE nspname = 'public' AND datname = current_database()";
     let databases = "SELECT datname::text FROM pg_database WHERE datname ~ '^swarm_'";
     for database in server.connect("postgres").await?.query(databases, &[]).await? {
         lines.extend(server.value(database.get(0), sql).await?);
