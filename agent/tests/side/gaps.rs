@@ -217,8 +217,7 @@ async fn compared_after_skipping(pair: &Pair, script: &str) -> String {
 fn only_tables_of_the_skipped_transactions_are_compared() {
     scenario("gaps::only_tables_of_the_skipped_transactions_are_compared", async || {
         let create = |name| format!("CREATE TABLE {name} (id int); INSERT INTO {name} VALUES (0);");
-        let pair =
-            pair_with(&["aborted", "early", "emptied", "nested", "quiet"].map(create).concat()).await;
+        let pair = pair_with(&["aborted", "early", "emptied", "nested", "quiet"].map(create).concat()).await;
         resync_automatically(&pair);
         pair.old.sql("app", "SELECT pg_create_physical_replication_slot('keeps_wal', true)");
         pair.old.sql("app", &format!("{}; CHECKPOINT", record_positions(TAG)));

@@ -53,7 +53,7 @@ const NAMES: &str = "
         WHERE c.oid >= 16384 AND relkind = 'r' AND {schema}.is_replicated(nspname)), '[]')::text,
       count(*) = count(c.oid) AND NOT EXISTS (
         SELECT FROM {schema}.ddl
-        WHERE outcome IS NULL AND tag !~ '^(CREATE|COMMENT|GRANT|REVOKE|TRUNCATE)'
+        WHERE outcome IS NULL AND tag !~ '^(CREATE|COMMENT|GRANT|REVOKE|TRUNCATE|CLUSTER|REASSIGN)'
           AND (facts ->> 'lsn')::pg_lsn >= $3::text::pg_lsn)
     FROM unnest($1::oid[], $2::oid[]) AS f(space, file)
       LEFT JOIN pg_class c ON c.oid = pg_filenode_relation(space, file)
@@ -82,6 +82,9 @@ impl Span {
         let Some(oldest) = xids.iter().copied().reduce(waldump::older) else { return Ok(Vec::new()) };
         let start = wal.before_xid(oldest, until).await?;
         let (first, files) = written(&wal, start..until, &xids, server.get(0)).await?;
+        if files.is_empty() {
+            return Ok(Vec::new());
+        }
         let (spaces, files): (Vec<u32>, Vec<u32>) = files.into_iter().unzip();
         let sql = NAMES.replace("{schema}", &ident(schema));
         let names = session.query_one(&sql, &[&spaces, &files, &first.min(after).to_string()]).await;
