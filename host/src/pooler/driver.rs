@@ -223,7 +223,7 @@ pub trait Driver: Send + std::fmt::Debug {
 
     /// Closes the server connections that no client needs at present, if a pause of these entries would close
     /// many.
-    async fn close_idle(&mut self, _aliases: &[String]) -> Result<()> {
+    async fn close_idle(&mut self, _: &Ends, _aliases: &[String]) -> Result<()> {
         Ok(())
     }
 

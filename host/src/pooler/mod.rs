@@ -231,13 +231,14 @@ impl Poolers {
         self.detached(key, move |poolers, key, mut slot| async move {
             let ready = poolers.armed(&mut slot.ready, &token, &key)?;
             let pooler = required(&ready.request.pooler, "pooler")?.clone();
-            let aliases = ready.driver.aliases(&ends(&ready.request, End::Target)?).await?;
+            let ends = ends(&ready.request, End::Target)?;
+            let aliases = ready.driver.aliases(&ends).await?;
             let closed = async {
                 let pause_lock = poolers.pause_lock.lock().await;
                 poolers.check_exclusive(&key, &pooler)?;
                 ready.driver.save_original_settings(Duration::from_millis(request.hold_ms)).await?;
                 drop(pause_lock);
-                ready.driver.close_idle(&aliases).await
+                ready.driver.close_idle(&ends, &aliases).await
             };
             let closed = closed.await;
             slot.restore_at = Some(poolers.settle(key, pooler));

@@ -320,6 +320,20 @@ impl PgBouncerDriver {
         Ok(())
     }
 
+    /// A client that logs in during the pause waits in the pool of the present `auth_user`, which must work on the
+    /// target. Returns whether it had to be changed.
+    async fn use_target_auth_user(&mut self, ends: &Ends) -> Result<bool> {
+        let (from, to) = self.places(ends);
+        let rule = self.rule(&from, &to);
+        let is_changed = !rule.remote_auth_user.is_empty()
+            && to.socket_dir.is_none()
+            && !self.files()?.set_auth_user(&self.config, rule, true)?.is_empty();
+        if is_changed {
+            self.reload().await?;
+        }
+        Ok(is_changed)
+    }
+
     /// Undoes a pause that was not acquired, over new connections.
     async fn undo_pause(&mut self, aliases: &[String]) -> Result<()> {
         self.waiting.clear();
@@ -402,20 +416,16 @@ impl Driver for PgBouncerDriver {
         self.save_settings(hold).await.map(drop)
     }
 
-    async fn close_idle(&mut self, aliases: &[String]) -> Result<()> {
+    async fn close_idle(&mut self, ends: &Ends, aliases: &[String]) -> Result<()> {
+        // The RELOAD replaces the server connections of `*`. PAUSE must not cut off the logins that refill the pools.
+        if self.use_target_auth_user(ends).await? {
+            tokio::time::sleep(settings::JANITOR_PERIOD).await;
+        }
         self.time_out_idle_servers(aliases).await
     }
 
     async fn prepare_pause(&mut self, ends: &Ends, aliases: &[String], hold: Duration) -> Result<()> {
-        // A client that logs in during the pause waits in the pool of the present `auth_user`, which must work on the target.
-        let (from, to) = self.places(ends);
-        let rule = self.rule(&from, &to);
-        if !rule.remote_auth_user.is_empty()
-            && to.socket_dir.is_none()
-            && !self.files()?.set_auth_user(&self.config, rule, true)?.is_empty()
-        {
-            self.reload().await?;
-        }
+        self.use_target_auth_user(ends).await?;
         self.quiesce_logins(aliases, hold).await
     }
 

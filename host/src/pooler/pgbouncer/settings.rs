@@ -35,7 +35,7 @@ const WAIT_TIMEOUT: &str = "query_wait_timeout";
 /// Less than the time from a move to [`PgBouncerDriver::end_stranded_logins`], in seconds.
 const SHORT_WAIT_TIMEOUT: &str = "1.9";
 /// PgBouncer looks for timeouts three times a second (`janitor.c`, `full_maint_period`).
-const JANITOR_PERIOD: Duration = Duration::from_millis(350);
+pub(super) const JANITOR_PERIOD: Duration = Duration::from_millis(350);
 /// Up to this many idle server connections are not worth waiting for.
 const NEGLIGIBLE_IDLE_SERVERS: u32 = 3;
 /// Clients may wait this much longer than the hold: until the other cluster is open, and for a server
