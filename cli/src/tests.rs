@@ -496,6 +496,9 @@ async fn rollout_is_started_held_and_resumed() {
     alice.apply(&fixture.toml).await;
     alice.run("--json start --all --accept-warnings").await.unwrap();
     let rollout = alice.status().await.summary.unwrap().rollouts.remove(0).rollout;
+    // A held rollout admits no operation.
+    let is_admitted = || fixture.agents[1].calls().iter().any(|call| call.step == "upgrade.upgrade");
+    pgleap_coordinator::testing::poll("the canary runs", is_admitted).await;
     alice.run(&format!("hold {rollout}")).await.unwrap();
     alice.run("hold canary --at route").await.unwrap();
     release.send(true).unwrap();
