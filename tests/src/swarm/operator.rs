@@ -11,6 +11,7 @@ use crate::harness::eventually;
 use crate::switching::verb;
 
 const REPLICATE: &str = "pgleap database replicate";
+const VALIDATE: &str = "To search for such rows, run \"pgleap validate";
 
 impl Run {
     /// Repeats a refused command for as long as its hints say to wait or to try again.
@@ -31,7 +32,10 @@ impl Run {
             for database in databases.filter(|_| text.contains(REPLICATE)) {
                 fleet.pgleap_ok(&["database", "replicate", &fleet.name, database]).await?;
             }
-            let may_repeat = ["Wait ", "Try again", "Retry ", "pgleap status", REPLICATE]
+            if text.contains(VALIDATE) {
+                fleet.pgleap_ok(&["validate", &fleet.name]).await?;
+            }
+            let may_repeat = ["Wait ", "Try again", "Retry ", "pgleap status", REPLICATE, VALIDATE]
                 .iter()
                 .any(|hint| text.contains(hint));
             ensure!(may_repeat && started.elapsed() < TIMEOUT, "the operator is at a dead end: {text}");
