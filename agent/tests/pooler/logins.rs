@@ -93,6 +93,30 @@ async fn there_and_back(world: &mut World) {
 }
 
 #[test]
+fn pause_lets_a_slow_server_login_finish() {
+    in_world("logins::pause_lets_a_slow_server_login_finish", async |world| {
+        let entry = format!("app = {} connect_query='SELECT pg_sleep(1)'", World::reach(&world.old));
+        let bouncer = world.bouncer("b1", free_port(), &entry, "").await;
+        let pooler = bouncer.pooler("b1");
+        world.arm(&pooler, Side::New).await.unwrap();
+        let (first, connection) = connect(bouncer.port, "app").await.unwrap();
+        tokio::spawn(connection);
+        let (second, connection) = connect(bouncer.port, "app").await.unwrap();
+        tokio::spawn(connection);
+        // The second client starts a login, but gets the server connection of the first.
+        first.batch_execute("BEGIN").await.unwrap();
+        let commit = async {
+            eventually("a client waits", async || bouncer.has_waiting_client().await).await;
+            first.batch_execute("COMMIT").await
+        };
+        tokio::try_join!(second.batch_execute("SELECT 1"), commit).unwrap();
+        assert!(world.pause(&pooler, 20_000, 60_000).await.unwrap().paused);
+        world.resume(&pooler, Side::New).await.unwrap();
+        first.batch_execute("SELECT 1").await.unwrap();
+    });
+}
+
+#[test]
 fn restarted_agent_restores_pgbouncer_settings_after_pause() {
     in_world("logins::restarted_agent_restores_pgbouncer_settings_after_pause", async |world| {
         let bouncer = bouncer(world).await;
@@ -134,7 +158,7 @@ fn idle_servers_close_beforehand_and_settings_return_without_a_pause() {
         let bouncer = bouncer(world).await;
         let (pooler, found) = (bouncer.pooler("b1"), bouncer.settings().await);
         let mut clients = Vec::new();
-        for database in ["app", "shop"].repeat(3) {
+        for database in ["app", "shop"].repeat(9) {
             let (client, connection) = connect(bouncer.port, database).await.unwrap();
             tokio::spawn(connection);
             client.batch_execute("BEGIN; INSERT INTO t DEFAULT VALUES").await.unwrap();
@@ -153,7 +177,7 @@ fn idle_servers_close_beforehand_and_settings_return_without_a_pause() {
                 .count()
                 - 1
         };
-        assert_eq!(spare().await, 5);
+        assert_eq!(spare().await, 17);
         world.arm(&pooler, Side::New).await.unwrap();
         eventually("the idle server connections are closed", async || {
             world.close_idle(&pooler).await;

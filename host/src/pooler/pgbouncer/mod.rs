@@ -63,6 +63,8 @@ pub struct PgBouncerDriver {
     waiting: Vec<Console>,
     /// Entries whose clients are disconnected when the pause starts.
     closing: Vec<String>,
+    /// Entries that still had a server login in progress when the pause was prepared.
+    logging_in: Vec<String>,
 }
 
 impl PgBouncerDriver {
@@ -88,6 +90,7 @@ impl PgBouncerDriver {
             control: None,
             waiting: Vec::new(),
             closing: Vec::new(),
+            logging_in: Vec::new(),
         }
     }
 
@@ -430,7 +433,9 @@ impl Driver for PgBouncerDriver {
     }
 
     async fn pause(&mut self, ends: &Ends, aliases: &[String], limit: Duration) -> Result<Pause> {
-        let end = tokio::time::Instant::now() + ends.drain.unwrap_or(limit);
+        let time = ends.drain.unwrap_or(limit);
+        let end = tokio::time::Instant::now() + time;
+        let logging_in = &std::mem::take(&mut self.logging_in);
         let definition = self.definition.clone();
         let mut opened = std::mem::take(&mut self.waiting);
         opened.retain(|console| !console.is_closed());
@@ -443,6 +448,14 @@ impl Driver for PgBouncerDriver {
                     Some(console) => console,
                     None => open(definition).await?,
                 };
+                // PAUSE would make the login fail. One that hangs must not prevent a rollback, though.
+                if logging_in.contains(alias)
+                    && !settings::wait_for_logins(&console, std::slice::from_ref(*alias), time / 2)
+                        .await?
+                        .is_empty()
+                {
+                    tracing::warn!(database = alias.as_str(), "PAUSE interrupts a server login");
+                }
                 console.wait_for(&format!("PAUSE {}", quoted(alias))).await.map(|_| console)
             };
             tokio::time::timeout_at(end, request)

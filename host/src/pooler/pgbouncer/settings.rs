@@ -36,12 +36,12 @@ const WAIT_TIMEOUT: &str = "query_wait_timeout";
 const SHORT_WAIT_TIMEOUT: &str = "1.9";
 /// PgBouncer looks for timeouts three times a second (`janitor.c`, `full_maint_period`).
 pub(super) const JANITOR_PERIOD: Duration = Duration::from_millis(350);
-/// Up to this many idle server connections are not worth waiting for.
-const NEGLIGIBLE_IDLE_SERVERS: u32 = 3;
+/// Up to this many idle server connections stay: the logins that replace them would delay the pause more.
+const NEGLIGIBLE_IDLE_SERVERS: u32 = 16;
 /// Clients may wait this much longer than the hold: until the other cluster is open, and for a server
 /// connection.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
-/// Longest wait for logins that have begun before a pause. Clients do not wait for it.
+/// Longest wait for a moment without any login, before the first database is paused.
 const LOGIN_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -92,6 +92,22 @@ pub(super) async fn set(console: &Console, values: impl IntoIterator<Item = (&st
         if let Err(error) = response {
             tracing::warn!(%error, "could not change a PgBouncer setting; clients may wait longer");
         }
+    }
+}
+
+/// Waits until none of these databases has a server login in progress. Returns those that still have one at the limit.
+pub(super) async fn wait_for_logins(
+    console: &Console,
+    aliases: &[String],
+    limit: Duration,
+) -> Result<Vec<String>> {
+    let until = Instant::now() + limit;
+    loop {
+        let left = status::logging_in(console, aliases).await?;
+        if left.is_empty() || Instant::now() >= until {
+            return Ok(left);
+        }
+        sleep(LOGIN_POLL_INTERVAL).await;
     }
 }
 
@@ -177,10 +193,7 @@ impl PgBouncerDriver {
         let saved = self.save_settings(hold).await?;
         let console = self.control().await?;
         set(console, in_a_pause(&saved.original, hold)).await;
-        let until = Instant::now() + LOGIN_DRAIN_TIMEOUT;
-        while status::logs_in(console, aliases).await? && Instant::now() < until {
-            sleep(LOGIN_POLL_INTERVAL).await;
-        }
+        self.logging_in = wait_for_logins(console, aliases, LOGIN_DRAIN_TIMEOUT).await?;
         Ok(())
     }
 

@@ -215,13 +215,12 @@ pub fn short_timeout_note(settings: &BTreeMap<String, String>) -> Option<String>
     ))
 }
 
-/// Whether PgBouncer logs in to a server of these databases right now.
-pub async fn logs_in(console: &Console, aliases: &[String]) -> Result<bool> {
-    let rows = console.run("SHOW POOLS").await?;
-    Ok(rows.iter().any(|row| {
-        column(row, "database").is_some_and(|name| aliases.iter().any(|alias| alias == name))
-            && column(row, "sv_login").is_some_and(|logins| logins != "0")
-    }))
+/// Those of these databases for which PgBouncer is logging in to a server.
+pub async fn logging_in(console: &Console, aliases: &[String]) -> Result<Vec<String>> {
+    let mut pools = console.run("SHOW POOLS").await?;
+    pools.retain(|pool| column(pool, "sv_login").is_some_and(|logins| logins != "0"));
+    let has_login = |alias: &&String| pools.iter().any(|pool| column(pool, "database") == Some(alias));
+    Ok(aliases.iter().filter(has_login).cloned().collect())
 }
 
 /// Whether a client waits for `auth_query` while a pool has waiting clients and no server connection.
