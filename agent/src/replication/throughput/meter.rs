@@ -89,7 +89,15 @@ impl Meter {
     }
 
     pub fn needs_prefetch(&self) -> bool {
-        self.rate.is_lagging && self.share(1, |wait| wait == Reads) >= 0.5
+        self.rate.is_lagging && self.share(1, |wait| wait == Reads) >= 0.5 || self.is_burst_of_reads()
+    }
+
+    /// Shows two rounds before a lag: the worker is reading, and has applied less than half of the last round's WAL.
+    fn is_burst_of_reads(&self) -> bool {
+        let mut latest = self.readings.iter().rev();
+        let Some((now, before)) = latest.next().zip(latest.next()) else { return false };
+        let applied = now.applied().saturating_sub(before.applied());
+        now.sample.is_reading && now.written.saturating_sub(before.written) >= 2 * applied + MIN_LAG_BYTES
     }
 
     /// Prefetching hides the waits that started it, but its own reads are counted.
@@ -181,6 +189,20 @@ mod tests {
             figures(after(1, 2, &[Cpu, Decoding, Decoding, Decoding], |_, _| ())),
             (1000, false, Some(4.0), Some(0.0))
         );
+    }
+
+    #[test]
+    fn burst_of_reads_is_prefetched_in_its_first_round() {
+        fn burst(at: &mut Reading, second: u64) {
+            at.written += u64::from(second == 20) << 23;
+        }
+        let meter = after(0, 2, &[], |at, second| {
+            burst(at, second);
+            at.sample.is_reading = true;
+        });
+        assert!(meter.needs_prefetch() && !meter.rate.is_lagging);
+        assert!(!after(0, 2, &[], burst).needs_prefetch(), "it does not read");
+        assert!(!after(1, 2, &[], |at, _| at.sample.is_reading = true).needs_prefetch(), "it keeps up");
     }
 
     #[test]

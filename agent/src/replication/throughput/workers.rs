@@ -25,7 +25,8 @@ const STREAMS: &str = concat!(
     "SELECT datname::text, s.oid, w.pid, remote_lsn::text AS origin, \
        pg_stat_get_db_tuples_inserted(d.oid) + pg_stat_get_db_tuples_updated(d.oid) + \
        pg_stat_get_db_tuples_deleted(d.oid), \
-       pg_stat_get_db_blocks_fetched(d.oid) - pg_stat_get_db_blocks_hit(d.oid) \
+       pg_stat_get_db_blocks_fetched(d.oid) - pg_stat_get_db_blocks_hit(d.oid), \
+       coalesce((SELECT wait_event FROM pg_stat_get_activity(coalesce(w.pid, 0))), '') \
      FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
      JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid \
      LEFT JOIN pg_stat_get_subscription(NULL) w ON subid = s.oid AND relid IS NULL \
@@ -49,6 +50,8 @@ pub(super) struct Sample {
     pub blocks_read: u64,
     /// Those of the busiest stream. One that has nothing to apply waits for decoding.
     pub waits: Vec<Bottleneck>,
+    /// Whether a stream waited for a read at the end of the round. An idle round has no other sample.
+    pub is_reading: bool,
 }
 
 /// Takes one round. Returns the samples by database.
@@ -80,6 +83,7 @@ pub(super) async fn sample(
         let (sample, pid): (&mut Sample, Option<i32>) =
             (samples.entry(row.get(0)).or_insert(first), row.get(2));
         sample.workers.insert(row.get(1), pid);
+        sample.is_reading |= classify("", row.get(6)) == Bottleneck::Reads;
         if let Some(own) =
             pid.and_then(|pid| waits.remove(&pid)).filter(|own| busy(own) >= busy(&sample.waits))
         {
