@@ -13,7 +13,7 @@ use pgleap_proto::traffic::{
     CloseIdleReply, CloseIdleRequest, FenceReply, FenceRequest, FencingToken, FollowReply, FollowRequest,
     InUseReply, InUseRequest, LeadReply, LeadRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
     ResumeReply, ResumeRequest, RouteReadsReply, RouteReadsRequest, SealReply, SealRequest, SettleReply,
-    SettleRequest, WarmUpReply, WarmUpRequest,
+    SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
 };
 use pgleap_system::error::StepError;
 use tonic::{Code, Request, Response, Status};
@@ -106,6 +106,7 @@ service! {
     arm_source(ArmSourceRequest) -> ArmSourceReply: sides.arm_source, "prepare a primary";
     arm_target(ArmTargetRequest) -> ArmTargetReply: sides.arm_target, "prepare a primary";
     warm_up(WarmUpRequest) -> WarmUpReply: sides.warm_up, "warm up a primary";
+    terminate_idle(TerminateIdleRequest) -> TerminateIdleReply: sides.terminate_idle, "terminate idle sessions";
     fence(FenceRequest) -> FenceReply: sides.fence, "fence a primary";
     settle(SettleRequest) -> SettleReply: sides.settle, "wait for a subscriber to catch up";
     seal(SealRequest) -> SealReply: sides.seal, "confirm a fence";

@@ -72,7 +72,7 @@ use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply, FenceRequest, FollowReply,
     FollowRequest, HandoverOptions, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply,
-    SettleRequest, WarmUpReply, WarmUpRequest,
+    SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -331,6 +331,24 @@ impl SwitchoverService {
             }
         });
         warm.await.map(|()| WarmUpReply {})
+    }
+
+    /// Terminates the source's idle sessions that bypass the poolers, if there are many.
+    pub async fn terminate_idle(
+        &self,
+        token: FencingToken,
+        request: TerminateIdleRequest,
+    ) -> Result<TerminateIdleReply> {
+        let terminated = self.run(token, |call| async move {
+            match call.source().await?.as_ref() {
+                Some(source) if source.token == call.token => {
+                    let poolers = Vec::from_iter(request.poolers.into_iter().map(|pooler| pooler.pids));
+                    source.fence.terminate_idle(source.sessions.any()?, &poolers).await
+                }
+                other => call.not_prepared("publisher", other.map(|source| &source.token)),
+            }
+        });
+        terminated.await.map(|count| TerminateIdleReply { terminated: count as u32 })
     }
 
     /// Locks clients out of the publisher. After an error the agent lifts the fence again.

@@ -16,7 +16,7 @@ async fn bouncer(world: &World) -> Bouncer {
     world.bouncer("b1", free_port(), &format!("app = {old}\nshop = {old}"), "").await
 }
 
-async fn paused(bouncer: &Bouncer) -> Vec<String> {
+pub async fn paused(bouncer: &Bouncer) -> Vec<String> {
     bouncer.databases().await.into_iter().filter(|(.., paused)| *paused).map(|(name, ..)| name).collect()
 }
 
@@ -44,7 +44,7 @@ fn long_transaction_prevents_pause_and_is_named() {
         load.more(50).await;
         world.arm(&pooler, Side::New).await.unwrap();
         // Known beforehand, and clients notice nothing of it.
-        let seen = world.in_use(&pooler).await.unwrap();
+        let seen = world.in_use(&pooler, false).await.unwrap();
         assert!(seen.contains(&pid.unwrap()), "{seen:?} lacks {pid:?}");
         assert!(paused(&bouncer).await.is_empty());
         let reply = world.pause(&pooler, 300, 60_000).await.unwrap();
@@ -56,9 +56,10 @@ fn long_transaction_prevents_pause_and_is_named() {
         load.more(50).await;
         long.simple_query("COMMIT").await.unwrap();
         eventually("it blocks no client", async || {
-            !world.in_use(&pooler).await.unwrap().contains(&pid.unwrap())
+            !world.in_use(&pooler, false).await.unwrap().contains(&pid.unwrap())
         })
         .await;
+        assert!(world.in_use(&pooler, true).await.unwrap().contains(&pid.unwrap()));
         assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
         assert_eq!(paused(&bouncer).await, ["app", "shop"]);
         assert_eq!(records(world), 1);

@@ -201,9 +201,9 @@ impl World {
         self.traffic().close_idle(request).await.unwrap();
     }
 
-    /// Server processes that would hold up a pause.
-    pub async fn in_use(&self, pooler: &Pooler) -> Result<Vec<i32>, Status> {
-        let request = InUseRequest { token: self.token(), pooler: pooler.name.clone() };
+    /// Server processes that would hold up a pause, or all.
+    pub async fn in_use(&self, pooler: &Pooler, include_idle: bool) -> Result<Vec<i32>, Status> {
+        let request = InUseRequest { token: self.token(), pooler: pooler.name.clone(), include_idle };
         Ok(self.traffic().in_use(request).await?.into_inner().pids)
     }
 

@@ -8,7 +8,7 @@ use pgleap_host::fence::{self, Content};
 use pgleap_postgres::sql;
 use pgleap_system::error::Code;
 
-use crate::client::{connect, is_kept_out};
+use crate::client::{connect, connect_as, is_kept_out};
 use crate::pair::{OPERATION, Scratch, hba, server};
 use crate::postgres::Cluster;
 use crate::support::eventually;
@@ -180,6 +180,46 @@ fn fence_detects_edited_pg_hba_and_resolves_role_groups() {
                 fence::prepare(&place.config, &server.node, OPERATION, &["follower".into()]).await.unwrap();
             let error = broken.apply(&session, FENCE_TIMEOUT).await.unwrap_err();
             assert!(error.is(Code::FenceIneffective) && error.message.contains("rejected"), "{error}");
+        }
+    });
+}
+
+#[test]
+fn only_many_idle_sessions_of_no_pooler_are_terminated_early() {
+    scenario("fence::only_many_idle_sessions_of_no_pooler_are_terminated_early", async || {
+        let (place, server) = (Scratch::new(), server("one", 15));
+        let open = async |user, sql| {
+            let client = connect_as(&server.node, user, "app").await.unwrap();
+            client.batch_execute(sql).await.unwrap();
+            client
+        };
+        let (pooled, used) = (open("client", "").await, open("client", "").await);
+        let pid: i32 = pooled.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+        let kept = [
+            pooled,
+            open("client", "BEGIN").await,
+            open("client", "SELECT pg_advisory_lock(1)").await,
+            open("follower", "").await,
+            open("postgres", "").await,
+        ];
+        let fence = fence::prepare(&place.config, &server.node, OPERATION, &[]).await.unwrap();
+        let mut idle = Vec::new();
+        for (more, second_pooler, terminated) in [(19, vec![], 0), (1, vec![i32::MAX], 0), (0, vec![], 20)] {
+            for _ in 0..more {
+                idle.push(open("client", "").await);
+            }
+            let session = sql::connect(&server.node, "app").await.unwrap();
+            used.batch_execute("SELECT").await.unwrap();
+            assert_eq!(
+                fence.terminate_idle(&session, &[vec![pid], second_pooler]).await.unwrap(),
+                terminated
+            );
+        }
+        for client in idle {
+            client.batch_execute("SELECT").await.unwrap_err();
+        }
+        for client in kept.into_iter().chain([used]) {
+            client.batch_execute("SELECT").await.unwrap();
         }
     });
 }

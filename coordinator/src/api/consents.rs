@@ -12,11 +12,9 @@ use pgleap_proto::{Code, Diagnostic};
 use super::Api;
 use super::blockers::blocker;
 use pgleap_core::apply_health::{NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
-use pgleap_core::check::{Group, Logins, direct_clients};
+use pgleap_core::check::{DIRECT_CLIENTS, Group, Logins, direct_clients};
 use pgleap_core::plan::{Side, TrafficTopology, by_host};
 
-/// Clients connect to the primary without one of the declared poolers.
-pub(super) const DIRECT_CLIENTS: &str = "direct-clients";
 /// The source archives its WAL, and the target does not.
 pub(super) const NO_ARCHIVE: &str = "no-archive";
 /// A pooler logs in to the source, and the target would reject it.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use pgleap_core::check::DIRECT_CLIENTS;
 use pgleap_core::format::blocker_lines;
 use pgleap_core::observations::before_switchover;
 use pgleap_core::plan::{Side, TrafficTopology};
@@ -14,9 +15,7 @@ use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
-use super::consents::{
-    DIRECT_CLIENTS, NO_ARCHIVE, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards,
-};
+use super::consents::{NO_ARCHIVE, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
 use super::{Api, configuration, unreplicated};
 use crate::explain::{explain_status, no_response};
 

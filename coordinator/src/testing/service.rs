@@ -289,6 +289,7 @@ switchover_calls! {
     arm_pooler: ArmPooler(ArmPoolerRequest, ArmPoolerReply);
     close_idle: CloseIdle(CloseIdleRequest, CloseIdleReply);
     warm_up: WarmUp(WarmUpRequest, WarmUpReply);
+    terminate_idle: TerminateIdle(TerminateIdleRequest, TerminateIdleReply);
     in_use: InUse(InUseRequest, InUseReply);
     pause: Pause(PauseRequest, PauseReply);
     resume: Resume(ResumeRequest, ResumeReply);

@@ -193,6 +193,7 @@ fn subject(call: &SwitchoverCall) -> String {
         C::CloseIdle(r, _) => r.pooler.clone(),
         C::WarmUp(r, _) => r.target.to_string(),
         C::InUse(r, _) => r.pooler.clone(),
+        C::TerminateIdle(r, _) => format!("{:?}", Vec::from_iter(r.poolers.iter().flat_map(|it| &it.pids))),
         C::Pause(r, _) => r.pooler.clone(),
         C::Resume(r, _) => format!("{} to {}", r.pooler, side(r.to)),
         C::ArmSource(r, _) => side(r.side),
@@ -220,7 +221,10 @@ fn fill_reply(call: &mut SwitchoverCall, answer: Option<Answer>) {
             reply.notes = notes;
             reply.sequences = vec![SequenceState { name: "s".into(), ..SequenceState::default() }];
         }
-        (C::InUse(_, reply), Some(Answer::Blocked(pids))) => reply.pids = pids,
+        (C::InUse(request, reply), Some(Answer::Blocked(pids))) => {
+            (reply.pids, reply.includes_idle) = (pids, request.include_idle)
+        }
+        (C::TerminateIdle(_, reply), _) => reply.terminated = 500,
         (C::Pause(_, reply), Some(Answer::Blocked(blocking_pids))) => {
             *reply = PauseReply { blocking_pids, reason: "in use".into(), ..PauseReply::default() };
         }

@@ -5,6 +5,9 @@ use std::fmt;
 
 use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
 
+/// The value of `--accept` for such clients.
+pub const DIRECT_CLIENTS: &str = "direct-clients";
+
 /// Younger sessions are ignored: the pooler and the server are not queried at the same instant, so the pooler
 /// may not list them.
 const MIN_SESSION_AGE_MS: u64 = 5_000;
@@ -12,7 +15,6 @@ const MIN_SESSION_AGE_MS: u64 = 5_000;
 /// Sessions that agree in everything a user would search by.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
-    /// The role.
     /// The role.
     pub user: String,
     /// The client's address. Empty: the unix socket.

@@ -15,6 +15,7 @@ mod apply;
 pub(crate) mod children;
 pub mod early_guard;
 mod file;
+mod idle;
 pub mod memberships;
 mod node_lock;
 mod own_patroni;

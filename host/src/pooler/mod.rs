@@ -252,8 +252,12 @@ impl Poolers {
         let key = (token.operation.clone(), request.pooler);
         self.detached(key, move |poolers, key, mut slot| async move {
             let ready = poolers.armed(&mut slot.ready, &token, &key)?;
-            let ends = ends(&ready.request, End::Target)?;
-            Ok(InUseReply { pids: ready.driver.in_use(&ends).await? })
+            let pids = if request.include_idle {
+                server_pids(&poolers.config, required(&ready.request.pooler, "pooler")?).await?
+            } else {
+                ready.driver.in_use(&ends(&ready.request, End::Target)?).await?
+            };
+            Ok(InUseReply { pids, includes_idle: request.include_idle })
         })
         .await
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use pgleap_proto::traffic::{Blocker, InUseRequest};
+use pgleap_proto::traffic::{Blocker, InUseReply, InUseRequest};
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
@@ -84,13 +84,8 @@ impl Attempt<'_> {
         acquire: Duration,
     ) -> Result<Vec<Blocker>, Failure> {
         let until = Instant::now() + RPC_TIMEOUT;
-        let calls = self.poolers().zip(&participants.poolers).map(|(at, party)| {
-            let request = InUseRequest { token: Some(self.token.clone()), pooler: at.what.name.clone() };
-            let mut client = party.client.clone();
-            async move { party.answer(until, "list its active connections", client.in_use(request)).await }
-        });
         let (mut pids, mut failed) = (Vec::new(), None);
-        for answered in join_all(calls).await {
+        for answered in self.server_processes(participants, false, until).await {
             match answered {
                 Ok(reply) => pids.extend(reply.pids),
                 Err(failure) => failed = Some(failure),
@@ -103,5 +98,21 @@ impl Attempt<'_> {
             Some(failure) if old.is_empty() => Err(failure),
             _ => Ok(old),
         }
+    }
+
+    /// Asks every pooler.
+    pub(super) async fn server_processes(
+        &self,
+        participants: &Participants,
+        include_idle: bool,
+        until: Instant,
+    ) -> Vec<Result<InUseReply, Failure>> {
+        let calls = self.poolers().zip(&participants.poolers).map(|(at, party)| {
+            let request =
+                InUseRequest { token: Some(self.token.clone()), pooler: at.what.name.clone(), include_idle };
+            let mut client = party.client.clone();
+            async move { party.answer(until, "list its active connections", client.in_use(request)).await }
+        });
+        join_all(calls).await
     }
 }

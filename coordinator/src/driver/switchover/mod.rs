@@ -165,6 +165,11 @@ impl Attempt<'_> {
             self.warm_up_leaders(&participants).await?;
             checkpoint("switchover.armed").await?;
             self.wait_for_long_transactions(&participants).await?;
+            if self.terminate_idle_clients(&participants).await {
+                self.close_idle_servers(&participants).await;
+                self.warm_up_leaders(&participants).await?;
+                self.wait_for_long_transactions(&participants).await?;
+            }
 
             // From here clients wait, and one deadline bounds everything.
             let window = self.open_window();

@@ -155,6 +155,32 @@ async fn writes_move_in_the_order_of_the_barrier_and_back() {
     assert!(back[0].token > forward[0].token);
 }
 
+#[tokio::test]
+async fn idle_clients_are_terminated_early_only_with_consent_and_every_poolers_sessions() {
+    let (listed, older_agent) = (Answer::Blocked(vec![2]), Answer::Notes(""));
+    for (accepted, second, pooled) in [
+        ("direct-clients", listed.clone(), vec!["[1, 2]"]),
+        ("direct-clients", Answer::Fail("a hook"), vec![]),
+        ("direct-clients", older_agent, vec![]),
+        ("no-archive", listed, vec![]),
+    ] {
+        let fixture = Fixture::new().await;
+        let coordinator = ready(&fixture).await;
+        fixture.first.answer("in_use", [Answer::Blocked(vec![]), Answer::Blocked(vec![1])]);
+        fixture.second.answer("in_use", [Answer::Blocked(vec![]), second]);
+        let accepted = vec![accepted.into()];
+        coordinator.propose(Command::BeginSwitchover { operation: OP.into(), to: Side::New, accepted }).await;
+        assert!(ended(&coordinator).await.decided);
+        let calls = calls(&fixture);
+        assert_eq!(
+            Vec::from_iter(named(&calls, "terminate_idle").iter().map(|call| call.what.as_str())),
+            pooled
+        );
+        assert_eq!(named(&calls, "blockers").len(), 1 + pooled.len(), "transactions are checked again");
+        before(&calls, "blockers", "pause");
+    }
+}
+
 /// Begins a switchover. While it waits for its target, another cluster takes the turn on a host of its poolers.
 async fn overtaken<'c>(fixture: &Fixture, coordinator: &'c Coordinator) -> Turn<'c> {
     let (go, wait) = watch::channel(false);

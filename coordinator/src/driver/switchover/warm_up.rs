@@ -1,10 +1,13 @@
-//! The last moment before the pause: takes work out of it that cannot be done earlier. Older agents know neither
-//! call, and their switchover only takes longer.
+//! The last moment before the pause: takes work out of it that cannot be done earlier. Older agents know none of
+//! these calls, and their switchover only takes longer.
 
 use std::time::Duration;
 
 use futures::future::{join_all, try_join};
-use pgleap_proto::traffic::{CloseIdleRequest, WarmUpReply, WarmUpRequest};
+use pgleap_core::check::DIRECT_CLIENTS;
+use pgleap_proto::traffic::{
+    CloseIdleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
+};
 use tokio::time::Instant;
 use tonic::{Code, Response};
 
@@ -32,6 +35,38 @@ impl Attempt<'_> {
         for failure in join_all(calls).await.into_iter().filter_map(Result::err) {
             tracing::info!(reason = %failure.reason, "idle server connections will be closed during the pause");
         }
+    }
+
+    /// Returns whether the source has spent time on this. What is left, the fence terminates.
+    pub(super) async fn terminate_idle_clients(&self, participants: &Participants) -> bool {
+        if participants.poolers.is_empty()
+            || !self.switchover.accepted.iter().any(|name| name == DIRECT_CLIENTS)
+        {
+            return false;
+        }
+        let mut poolers = Vec::new();
+        for reply in self.server_processes(participants, true, Instant::now() + POOLER_TIMEOUT).await {
+            let Some(reply) = reply.ok().filter(|reply| reply.includes_idle) else { return false };
+            poolers.push(reply);
+        }
+        let (source, mut client) = (&participants.source, participants.source.client.clone());
+        let request = TerminateIdleRequest { token: Some(self.token.clone()), poolers };
+        let call = async {
+            match client.terminate_idle(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Ok(Response::new(TerminateIdleReply::default()))
+                }
+                answer => answer,
+            }
+        };
+        match source.answer(Instant::now() + PRIMARY_TIMEOUT, "terminate idle sessions", call).await {
+            Ok(reply) if reply.terminated == 0 => return false,
+            Ok(reply) => tracing::info!(sessions = reply.terminated, "terminated idle direct clients"),
+            Err(failure) => {
+                tracing::info!(reason = %failure.reason, "idle sessions will be terminated during the pause")
+            }
+        }
+        true
     }
 
     /// A primary that fails here would fail in the pause, too, so no client is paused for it. Returns how long
