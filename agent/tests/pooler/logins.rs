@@ -117,6 +117,59 @@ fn pause_lets_a_slow_server_login_finish() {
 }
 
 #[test]
+fn logins_during_reload_do_not_make_pgbouncer_reject_queries() {
+    in_world("logins::logins_during_reload_do_not_make_pgbouncer_reject_queries", async |world| {
+        let entry = format!("app = {} connect_query='SELECT pg_sleep(0.2)'", World::reach(&world.old));
+        let bouncer = world.bouncer("b1", free_port(), &entry, "").await;
+        let (pooler, port) = (bouncer.pooler("b1"), bouncer.port);
+        let (idle, connection) = connect(port, "app").await.unwrap();
+        tokio::spawn(connection);
+        for side in [Side::New, Side::Old].repeat(4) {
+            world.arm(&pooler, side).await.unwrap();
+            assert!(world.pause(&pooler, 20_000, 60_000).await.unwrap().paused);
+            let logins = (0..8).map(async |_| while connect(port, "app").await.is_ok() {});
+            tokio::select! {
+                resumed = world.resume(&pooler, side) => drop(resumed.unwrap()),
+                _ = futures::future::join_all(logins) => panic!("PgBouncer refuses logins"),
+            }
+            idle.batch_execute("SELECT 1").await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn failed_reload_leaves_clients_queued() {
+    in_world("logins::failed_reload_leaves_clients_queued", failed_reload);
+}
+
+#[test]
+fn failed_reload_leaves_clients_of_newest_pgbouncer_queued() {
+    in_world("logins::failed_reload_leaves_clients_of_newest_pgbouncer_queued", async |world| {
+        world.take_newest_pgbouncer();
+        failed_reload(world).await;
+    });
+}
+
+async fn failed_reload(world: &mut World) {
+    let bouncer = bouncer(world).await;
+    let pooler = bouncer.pooler("b1");
+    let Some(pooler::Kind::Pgbouncer(definition)) = &pooler.kind else { unreachable!() };
+    let edit = |change: &dyn Fn(String) -> String| {
+        let text = std::fs::read_to_string(&definition.config).unwrap();
+        std::fs::write(&definition.config, change(text)).unwrap();
+    };
+    let mistake = "[no_such_section]\n";
+    world.arm(&pooler, Side::New).await.unwrap();
+    assert!(world.pause(&pooler, 20_000, 60_000).await.unwrap().paused);
+    edit(&|text| format!("{mistake}{text}"));
+    world.resume(&pooler, Side::New).await.unwrap_err();
+    assert_eq!(crate::holds::paused(&bouncer).await, ["app", "shop"]);
+    edit(&|text| text.replace(mistake, ""));
+    world.resume(&pooler, Side::New).await.unwrap();
+    assert!(bouncer.serves(&["app", "shop"], &world.new).await);
+}
+
+#[test]
 fn restarted_agent_restores_pgbouncer_settings_after_pause() {
     in_world("logins::restarted_agent_restores_pgbouncer_settings_after_pause", async |world| {
         let bouncer = bouncer(world).await;

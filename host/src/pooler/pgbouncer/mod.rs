@@ -189,13 +189,17 @@ impl PgBouncerDriver {
     }
 
     /// Resumes these databases, and checks that none of them is paused.
-    async fn resume_databases(&mut self, aliases: &[String]) -> Result<()> {
+    async fn resume_databases(&mut self, aliases: &[String], resumed: &[String]) -> Result<()> {
         if aliases.is_empty() {
             return Ok(());
         }
         let saved = self.save_settings(Duration::ZERO).await?;
         let console = self.control().await?;
-        let commands: Vec<String> = aliases.iter().map(|alias| format!("RESUME {}", quoted(alias))).collect();
+        let commands: Vec<String> = aliases
+            .iter()
+            .filter(|alias| !resumed.contains(alias))
+            .map(|alias| format!("RESUME {}", quoted(alias)))
+            .collect();
         // Sends the commands in this order without waiting for answers. If PgBouncer refuses one, the others
         // still run.
         let ((), responses, ()) = tokio::join!(
@@ -235,23 +239,29 @@ impl PgBouncerDriver {
         let (from, to) = self.places(ends);
         let explicit: BTreeSet<String> = files.entries().map(|(entry, _)| entry.name.clone()).collect();
         let mut reloaded = changed;
-        let mut shown =
-            if changed { self.reload().await? } else { status::databases(self.control().await?).await? };
+        let (mut shown, resumed) = if changed {
+            self.reload(paused).await?
+        } else {
+            (status::databases(self.control().await?).await?, Vec::new())
+        };
         if !changed && !self.at(&shown, &from, &explicit).is_empty() {
-            shown = self.reload().await?;
+            // An earlier RELOAD may have failed, so clients wait until this one is verified.
+            shown = self.reload(&[]).await?.0;
             reloaded = true;
         }
         let names = |databases: Vec<&Database>| -> Vec<String> {
             databases.into_iter().map(|database| database.name.clone()).collect()
         };
         let behind = names(self.at(&shown, &from, &explicit));
+        let too_early = Vec::from_iter(behind.iter().filter(|alias| resumed.contains(alias)).cloned());
+        settings::pause_again(self.control().await?, &too_early).await;
         let there = self.at(&shown, &to, &explicit);
         let unpaused = names(there.iter().copied().filter(|database| !database.paused).collect());
         let mut go: BTreeSet<String> =
             names(there.into_iter().filter(|database| database.paused).collect()).into_iter().collect();
         go.extend(paused.iter().filter(|alias| !behind.contains(alias)).cloned());
         let go: Vec<String> = go.into_iter().collect();
-        self.resume_databases(&go).await?;
+        self.resume_databases(&go, &resumed).await?;
         let mut notes = Vec::new();
         if reloaded && !unpaused.is_empty() {
             // RECONNECT would add nothing to RELOAD, which marks these servers, too. It would also end logins
@@ -332,7 +342,7 @@ impl PgBouncerDriver {
             && to.socket_dir.is_none()
             && !self.files()?.set_auth_user(&self.config, rule, true)?.is_empty();
         if is_changed {
-            self.reload().await?;
+            self.reload(&[]).await?;
         }
         Ok(is_changed)
     }
@@ -341,7 +351,7 @@ impl PgBouncerDriver {
     async fn undo_pause(&mut self, aliases: &[String]) -> Result<()> {
         self.waiting.clear();
         self.control = None;
-        match self.resume_databases(aliases).await {
+        match self.resume_databases(aliases, &[]).await {
             // A process that does not run has no pauses, and starts without any.
             Err(_) if is_down(&self.definition).await => Ok(()),
             other => other,

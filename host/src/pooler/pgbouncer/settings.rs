@@ -22,7 +22,7 @@ use pgleap_system::error::{Result, StepError};
 use tokio::time::{Instant, sleep};
 
 use super::console::is_down;
-use super::{PgBouncerDriver, status};
+use super::{PgBouncerDriver, quoted, status};
 use crate::pooler::console::Console;
 use crate::pooler::state::SavedSettings;
 
@@ -108,6 +108,15 @@ pub(super) async fn wait_for_logins(
             return Ok(left);
         }
         sleep(LOGIN_POLL_INTERVAL).await;
+    }
+}
+
+/// Queues the clients of entries that were resumed, but still point to the fenced primary.
+pub(super) async fn pause_again(console: &Console, aliases: &[String]) {
+    for alias in aliases {
+        if let Err(error) = console.run(&format!("PAUSE {}", quoted(alias))).await {
+            tracing::warn!(%error, "could not pause the database again; clients may get errors");
+        }
     }
 }
 
@@ -197,25 +206,39 @@ impl PgBouncerDriver {
         Ok(())
     }
 
-    /// Runs RELOAD without a moment in which the file's settings apply. Returns the databases as they are
-    /// then.
-    pub(super) async fn reload(&mut self) -> Result<Vec<status::Database>> {
+    /// Runs RELOAD without a moment in which the file's settings apply. Returns the databases as RELOAD leaves
+    /// them, and those of `resume` that were resumed right after it.
+    ///
+    /// RELOAD discards the cached parameters of each changed entry (`tag_pool_dirty`), so its next new client starts a
+    /// server login. That login would fail if the entry were still paused.
+    pub(super) async fn reload(&mut self, resume: &[String]) -> Result<(Vec<status::Database>, Vec<String>)> {
         let mut saved = self.save_settings(Duration::ZERO).await?;
         let console = self.control().await?;
         // Sends the commands in this order without waiting, so that PgBouncer does nothing else in between.
-        let (reloaded, of_file, (), shown) = tokio::join!(
+        let (reloaded, of_file, (), shown, resumed) = tokio::join!(
             console.run("RELOAD"),
             status::settings(console),
             set(console, saved.at_the_end()),
             status::databases(console),
+            join_all(resume.iter().map(|alias| async move {
+                console.run(&format!("RESUME {}", quoted(alias))).await.ok().map(|_| alias.clone())
+            })),
         );
+        let resumed = Vec::from_iter(resumed.into_iter().flatten());
+        if let Err(error) = &reloaded
+            && !resumed.is_empty()
+        {
+            // PgBouncer may have read some of the entries, so the caller has to check each one.
+            tracing::warn!(%error, "could not reload the whole configuration");
+            return Ok((shown?, resumed));
+        }
         reloaded?;
         let original = changeable(&of_file?);
         if original != saved.original {
             saved.original = original;
             saved.save(&self.config.state_dir)?;
         }
-        shown
+        Ok((shown?, resumed))
     }
 
     /// Restores the original settings, except those that an administrator has changed in the meantime.
