@@ -100,4 +100,5 @@ mod throughput;
 mod upgrade_15_18;
 mod version;
 mod virtual_addresses;
+mod walkthrough;
 mod web;
