@@ -153,7 +153,8 @@ bench: setup setup-addresses
 	$(CARGO) run --release --features benchmarks --bin bench -- upgrade secrets large
 	$(CARGO) run --release --features benchmarks --bin bench_tables
 	$(CARGO) build --workspace --bins --tests
-	tests/nextest.sh default --no-capture -E 'binary(=fleets) & test(/^(clients|other_ways|virtual_addresses|shared_poolers|by_hand)::/)'
+	PGLEAP_PROGRAMS=$(CURDIR)/target/release tests/nextest.sh default --no-capture \
+		-E 'binary(=fleets) & test(/^(clients|other_ways|virtual_addresses|by_hand)::/)'
 
 bench-scale: PROFILE ?= release
 bench-scale: setup-servers setup-compiler
@@ -170,9 +171,9 @@ bench-copy: setup-servers setup-compiler
 	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
 	peer=$$(tests/setup/newest.sh /usr/bin/pgcopydb) && PATH="$${peer%/*}:$$PATH" $(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- copy
 
-# With debug builds, like that of the release with which it compares.
-bench-idle: setup-releases
-	$(CARGO) run --features benchmarks --bin bench -- idle
+bench-idle: setup-servers
+	$(CARGO) build --release --workspace --features benchmarks --bins
+	$(CARGO) run --release --features benchmarks --bin bench -- idle
 
 bench-group: setup-servers
 	$(CARGO) build --release -p pgleap -p pgleap-tests --features benchmarks --bins

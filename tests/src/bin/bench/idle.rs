@@ -1,4 +1,4 @@
-//! What an operation with 23 databases and no traffic costs the production primary, in turn with release 0.2.
+//! What an operation with 23 databases and no traffic costs the production primary.
 
 use std::time::{Duration, Instant};
 
@@ -25,12 +25,8 @@ pub async fn run() -> Result<()> {
         "% of a core: PostgreSQL",
         "agent",
     ]);
-    for (name, release, is_started) in
-        [("current", None, true), ("d7a66c2", Some("d7a66c2"), true), ("no operation", None, false)]
-    {
-        let mut options = switching::options_for(20);
-        options.fleet.release = release.map(str::to_owned);
-        let mut scenario = Scenario::begin(options).await?;
+    for (name, is_started) in [("operation", true), ("no operation", false)] {
+        let mut scenario = Scenario::begin(switching::options_for(20)).await?;
         let primary = scenario.fleet.old.primary();
         for number in 1..=20 {
             primary.execute("postgres", &format!("CREATE DATABASE d{number}")).await?;
