@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::{try_join_all, try_join3};
 use pgleap_common::unsplit;
 use pgleap_postgres::pgoutput::{self, Message, Relation};
@@ -51,6 +52,33 @@ struct Batch {
     changes: Vec<Value>,
     /// Of the last one.
     commit: Lsn,
+}
+
+/// The rows that are ahead of the worker.
+#[derive(Default)]
+struct Window {
+    /// Not queued yet.
+    batches: Vec<Batch>,
+    /// The number of rows in `batches`.
+    collected: usize,
+    /// The commit of each row.
+    ahead: VecDeque<Lsn>,
+}
+
+impl Window {
+    fn add(&mut self, change: Value, lookup: Arc<Lookup>, commit: Lsn) {
+        self.ahead.push_back(commit);
+        self.collected += 1;
+        let has_room =
+            |batch: &&mut Batch| Arc::ptr_eq(&batch.lookup, &lookup) && batch.changes.len() < BATCH_ROWS;
+        match self.batches.iter_mut().rfind(has_room) {
+            Some(batch) => {
+                batch.changes.push(change);
+                batch.commit = commit;
+            }
+            None => self.batches.push(Batch { lookup, changes: vec![change], commit }),
+        }
+    }
 }
 
 struct Prefetch<'a> {
@@ -134,49 +162,52 @@ impl Prefetch<'_> {
         };
         let mut received =
             replication.reply(replication.connect().await?.changes(request).await)?.into_inner();
-        // The commit of each row that is ahead of the worker.
-        let (mut ahead, mut commit) = (VecDeque::new(), Lsn::INVALID);
-        while let Some(next) = replication.reply(received.message().await)? {
-            for messages in next.messages.chunks(distance / 2) {
-                // The worker's progress within a transaction is unknown, so all rows of its present one are looked up.
-                if let Some(oldest) = ahead
-                    .drain(..ahead.len().saturating_sub(distance))
-                    .filter(|earlier| *earlier < commit)
-                    .max()
-                {
-                    self.until_applied(oldest).await?;
-                }
-                let mut batches = Vec::<Batch>::new();
-                for message in messages {
-                    match pgoutput::parse(message).with_context(|| "could not parse a change")? {
-                        Message::Begin(lsn) => commit = lsn,
-                        Message::Relation(relation) => {
-                            drop(tables.known.insert(relation.oid, (relation, None, Instant::now())))
-                        }
-                        Message::Change { relation, is_insert, old, new } if !self.is_applied(commit) => {
-                            let Some(lookup) = tables.lookup(relation).await? else { continue };
-                            let change = lookup.change(
-                                old.as_deref().or(new.as_deref()).filter(|_| !is_insert),
-                                new.as_deref(),
-                            );
-                            ahead.push_back(commit);
-                            match batches.iter_mut().rfind(|batch| {
-                                Arc::ptr_eq(&batch.lookup, &lookup) && batch.changes.len() < BATCH_ROWS
-                            }) {
-                                Some(batch) => {
-                                    batch.changes.push(change);
-                                    batch.commit = commit;
-                                }
-                                None => batches.push(Batch { lookup, changes: vec![change], commit }),
-                            }
-                        }
-                        _ => {}
+        let mut window = Window::default();
+        let mut commit = Lsn::INVALID;
+        loop {
+            // Each statement is planned, so small messages that have arrived together share their lookups.
+            let next = if let Some(next) = received.message().now_or_never() {
+                next
+            } else {
+                self.queue(&mut window, distance, sender).await?;
+                received.message().await
+            };
+            let Ok(Some(next)) = next else {
+                self.queue(&mut window, usize::MAX, sender).await?;
+                return replication.reply(next).map(drop);
+            };
+            for message in &next.messages {
+                match pgoutput::parse(message).with_context(|| "could not parse a change")? {
+                    Message::Begin(lsn) => commit = lsn,
+                    Message::Relation(relation) => {
+                        drop(tables.known.insert(relation.oid, (relation, None, Instant::now())))
                     }
-                }
-                for batch in batches {
-                    sender.reserve().await.with_context(|| "could not queue a lookup")?.send(batch);
+                    Message::Change { relation, is_insert, old, new } if !self.is_applied(commit) => {
+                        let Some(lookup) = tables.lookup(relation).await? else { continue };
+                        let key = old.as_deref().or(new.as_deref()).filter(|_| !is_insert);
+                        window.add(lookup.change(key, new.as_deref()), lookup, commit);
+                        if window.collected >= distance / 2 {
+                            self.queue(&mut window, distance, sender).await?;
+                        }
+                    }
+                    _ => {}
                 }
             }
+        }
+    }
+
+    /// Passes the collected changes to the connections, and waits until the worker is within `distance` rows.
+    async fn queue(&self, window: &mut Window, distance: usize, sender: &mpsc::Sender<Batch>) -> Result<()> {
+        let Window { batches, collected, ahead } = window;
+        *collected = 0;
+        for batch in batches.drain(..) {
+            sender.reserve().await.with_context(|| "could not queue a lookup")?.send(batch);
+        }
+        // The worker's progress within a transaction is unknown, so all rows of its present one are looked up.
+        let last = ahead.back().copied();
+        let passed = ahead.drain(..ahead.len().saturating_sub(distance));
+        if let Some(commit) = passed.filter(|commit| Some(*commit) < last).max() {
+            self.until_applied(commit).await?;
         }
         Ok(())
     }
