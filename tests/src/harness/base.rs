@@ -142,7 +142,15 @@ impl Base {
 
     /// Like [`Base::command`], but runs on one of the fleet's hosts.
     pub fn command_on(&self, host: &str, program: impl AsRef<std::ffi::OsStr>) -> std::process::Command {
-        self.network.on(host, self.command(program))
+        let is_measured = cfg!(feature = "benchmarks") || std::env::var_os("PGLEAP_PROGRAMS").is_some();
+        if !is_measured {
+            return self.network.on(host, self.command(program));
+        }
+        // Linux can divide the processors among sessions, and each server process has its own. In the harness's
+        // session, all poolers, agents and clients together would get the share of one backend.
+        let mut command = self.command("setsid");
+        command.arg(program);
+        self.network.on(host, command)
     }
 
     /// Gives each of these hosts a network namespace and an address of its own. Call this before any process
