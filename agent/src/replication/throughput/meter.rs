@@ -63,8 +63,12 @@ impl Meter {
         if self.lagging_rounds > WINDOW && rows >= MIN_ROWS {
             self.past_bottleneck = current;
         }
+        // A worker that fails after each start is only ever seen waiting for the publisher.
+        let is_failing =
+            applied == 0 && self.readings.iter().any(|at| at.sample.workers.values().any(Option::is_none));
         (self.rate.bottleneck, self.rate.hint) = current
             .or(self.past_bottleneck)
+            .filter(|_| !is_failing)
             .map(|kind| (kind.into(), hint(kind).to_owned()))
             .unwrap_or_default();
         // The samples cannot tell smaller shares apart.
@@ -225,6 +229,10 @@ mod tests {
         );
         assert_eq!(verdict(after(0, 2, &[Decoding], reading)), (None, false, false, false), "it keeps up");
         assert_eq!(verdict(after(100, 0, &[], |_, _| ())).0, None, "it has no worker");
+        let failing = after(100, 0, &[Decoding], |at, second| {
+            at.sample.workers.insert(1, second.is_multiple_of(5).then_some(7));
+        });
+        assert_eq!(verdict(failing).0, None, "its worker keeps failing");
         for (behind, remembered) in [(10, None), (34, Some(Cpu))] {
             let caught_up = after(behind, 4, &[Cpu, Cpu, Decoding], |at, second| {
                 if second > 15 {
