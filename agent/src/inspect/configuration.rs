@@ -17,7 +17,7 @@ const SETTINGS: &str = "SELECT name, coalesce(CASE WHEN source IN ('default', 'c
       'override') \
       THEN current_setting(name) END, f.setting, boot_val, ''), f.setting, \
       (vartype <> 'string') IS TRUE OR name !~ '[.]|_command$|conninfo', \
-      sourcefile ~ '/postgresql[.]auto[.]conf$' IS TRUE \
+      sourcefile ~ '/postgresql[.]auto[.]conf$' IS TRUE, (source = 'command line') IS TRUE \
     FROM (SELECT lower(name) AS name, source, boot_val, vartype FROM pg_settings) AS s \
     FULL JOIN (SELECT DISTINCT ON (1) lower(name) AS name, setting, sourcefile FROM pg_file_settings \
       WHERE name IS NOT NULL ORDER BY 1, seqno DESC) AS f USING (name)";
@@ -90,8 +90,10 @@ async fn settings(node: &Node, session: &Session) -> Result<Vec<ConfigurationIte
         let mut item = item(name, &row.get::<_, &str>(1).replace(&node.data_dir, "$PGDATA"), row.get(3));
         // Two major versions may print the same text differently.
         item.digests.extend(text.map(digest));
-        item.is_default = text.is_none();
-        item.may_differ = row.get(4) || is_per_cluster(name) || RAISED.contains(&name);
+        // pgleap turns the collector on from the command line if nothing else would rotate the log.
+        let is_own_logging = text.is_none() && row.get(5) && name.starts_with("log");
+        item.is_default = text.is_none() && !is_own_logging;
+        item.may_differ = row.get(4) || is_own_logging || is_per_cluster(name) || RAISED.contains(&name);
         item
     };
     Ok(rows.iter().map(setting).collect())
