@@ -10,6 +10,8 @@ use pgleap_system::mounts::Space;
 
 /// The growth of the retained WAL is measured over this time.
 const RATE_WINDOW: Duration = Duration::from_secs(600);
+/// If nearly all WAL of this time is retained, the slots stand still. Healthy ones advance every 15 to 30 seconds.
+const STANDSTILL: Duration = Duration::from_secs(60);
 /// Time between two samples, and the shortest time from which a rate is calculated.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A slot is dropped only if that frees at least this fraction of the free space. So an operation is not lost
@@ -182,10 +184,15 @@ impl RateEstimator {
         if seconds < SAMPLE_INTERVAL.as_secs() {
             return Rate::default();
         }
-        let grown = kept.saturating_sub(*before);
+        let written = lsn.saturating_sub(*from);
+        let recent = self.points.iter().rfind(|(time, ..)| *time + STANDSTILL <= at);
+        let stands_still = recent.is_some_and(|(_, from, before)| {
+            kept.saturating_sub(*before) > lsn.saturating_sub(*from) / 10 * 9
+        });
+        let grown = if stands_still { written } else { kept.saturating_sub(*before) };
         let full_in = u128::from(free) * u128::from(seconds) / u128::from(grown.max(1));
         Rate {
-            bytes_per_second: lsn.saturating_sub(*from) / seconds,
+            bytes_per_second: written / seconds,
             full_in: (grown > 0).then(|| u64::try_from(full_in).unwrap_or(u64::MAX)),
         }
     }
@@ -306,6 +313,16 @@ mod tests {
         assert!(estimator.points.len() < 130, "{}", estimator.points.len());
         // Another server starts a new series.
         assert_eq!(estimator.rate(at(1010), (5, 5), 1000), Rate::default());
+    }
+
+    #[test]
+    fn slots_that_stand_still_fill_the_disk_at_the_write_rate() {
+        let mut estimator = RateEstimator::default();
+        let rates = Vec::from_iter((0..=660_u64).map(|second| {
+            let kept = second.checked_sub(600).unwrap_or(second % 30) * 100;
+            estimator.rate(Duration::from_secs(second), (second * 100, kept), 5000).full_in
+        }));
+        assert_eq!([rates[600], rates[660]], [None, Some(50)]);
     }
 
     #[test]
