@@ -11,11 +11,23 @@ use pgleap_core::plan::{OnHost, Side};
 /// Where the operator reads how to copy the rows.
 const GUIDE: &str = "docs/runbook.md, \"Local writes on the subscriber\"";
 
+const TO_SEE: &str = "to see them";
+const TO_DISCARD: &str = "once they are copied, or if they are unwanted";
+
+/// Splits a line of evidence into its remark and its command. Other lines may contain users' text.
+pub fn split_command(line: &str) -> Option<(&str, &str)> {
+    let at = line.find(": psql ").filter(|_| line.starts_with(TO_SEE) || line.starts_with(TO_DISCARD))?;
+    Some(line.split_at(at + 2))
+}
+
 /// A short text for the status of a node. Empty if there are no such rows.
 pub fn summary(tables: &[StrayRows]) -> String {
     let all: u64 = tables.iter().map(|writes| writes.rows).sum();
     match tables.first() {
         None => String::new(),
+        Some(first) if first.rows == all => {
+            format!("{} only on this subscriber, in {}", count(all, "row exists", "rows exist"), table(first))
+        }
         Some(first) => {
             format!(
                 "{} only on this subscriber, {} in {}",
@@ -74,12 +86,12 @@ pub fn written(
             shell(database)
         );
         evidence.push(format!(
-            "to see them, on host {}: {psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
+            "{TO_SEE}, on host {}: {psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
              -c \"SELECT data FROM pg_logical_slot_peek_changes('pgleap_strays', NULL, NULL, 'only-local', 'on', 'skip-empty-xacts', 'on')\"",
             node.host
         ));
         evidence.push(format!(
-            "once they are copied, or if they are unwanted: {psql} -c \"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())\""
+            "{TO_DISCARD}: {psql} -c \"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())\""
         ));
     }
     Some((reason, evidence))
@@ -152,6 +164,9 @@ mod tests {
             evidence[3].contains("-d 'it'\\''s'") && evidence[3].contains("advance('slot'"),
             "{evidence:?}"
         );
+        let commands = Vec::from_iter(evidence.iter().filter_map(|line| split_command(line)?.1.get(..7)));
+        assert_eq!(commands, ["psql -h"; 2]);
+        assert_eq!(split_command("table a: psql -c evil"), None);
         let summary = summary(&observation.strays);
         assert!(summary.starts_with("18 rows") && summary.contains("16 in table public.visit"), "{summary}");
     }

@@ -125,12 +125,17 @@ fn client_rates((start, before): &Reading, (end, after): &Reading) -> Option<Cli
 
 fn value(series: Series, status: &OperationStatus, clients: Option<Clients>) -> Option<f64> {
     let wal = status.wal.as_ref().and_then(|wal| wal.kept.as_ref()).filter(|kept| kept.unknown.is_empty());
-    let rates = status.apply_rates.iter();
+    // Heartbeats always write, so 0 means that the agent has only one reading.
+    let rates = status.apply_rates.iter().filter(|rate| rate.written_bytes_per_second > 0);
     Some(match series {
         Series::LagBytes => status.lag_bytes()? as f64,
         Series::LagSeconds => u64::try_from(status.subscriber()?.lag_ms).ok()? as f64 / 1000.0,
-        // All databases share the WAL, so the slowest one counts.
-        Series::Applied => rates.map(|rate| rate.applied_bytes_per_second).min()? as f64,
+        // All databases share the WAL, so the one that is furthest behind counts, or one that has just caught up.
+        Series::Applied => {
+            let rates =
+                rates.map(|rate| (rate.is_lagging.then_some(rate.lag_bytes), rate.applied_bytes_per_second));
+            rates.max()?.1 as f64
+        }
         // Early on, only the guard knows the rate. Its average is 0 until it has enough readings.
         Series::Written => {
             rates.map(|rate| rate.written_bytes_per_second).max().or(wal
@@ -147,7 +152,28 @@ fn value(series: Series, status: &OperationStatus, clients: Option<Clients>) -> 
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::traffic::ApplyRate;
+
     use super::*;
+
+    #[test]
+    fn apply_rate_is_not_capped_by_a_database_that_keeps_up() {
+        let applied = |rates: [(u64, u64, u64); 2]| {
+            let rates =
+                rates.map(|(written_bytes_per_second, applied_bytes_per_second, lag_bytes)| ApplyRate {
+                    written_bytes_per_second,
+                    applied_bytes_per_second,
+                    lag_bytes,
+                    is_lagging: lag_bytes > 0,
+                    ..ApplyRate::default()
+                });
+            value(Series::Applied, &OperationStatus { apply_rates: rates.into(), ..Default::default() }, None)
+        };
+        assert_eq!(applied([(5, 5, 0), (5, 0, 99)]), Some(0.0));
+        assert_eq!(applied([(5, 5, 0), (5, 20, 99)]), Some(20.0));
+        assert_eq!(applied([(5, 5, 0), (5, 20, 0)]), Some(20.0));
+        assert_eq!(applied([(0, 0, 0); 2]), None);
+    }
 
     #[test]
     fn poolers_are_weighted_and_a_restart_is_unknown() {

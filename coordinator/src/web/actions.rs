@@ -96,7 +96,7 @@ Action::Hold => (
             Action::Proceed => ("Proceed".into(), "The operation resumes where it was held.".into()),
             Action::Retry => (
                 "Retry".into(),
-                "The failed step is retried. Each step checks the current state, and does only what is missing."
+                "What failed is retried. Each step does only what is missing. Local writes on the subscriber are not copied."
                     .into(),
             ),
             Action::Switchover => (format!("Switch over to PostgreSQL {new}"), moved(old, new)),

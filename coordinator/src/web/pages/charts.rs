@@ -52,7 +52,7 @@ const CHARTS: [Chart; 8] = [
     },
     Chart {
         title: "Lag in seconds",
-        lines: &[(Series::LagSeconds, "lag")],
+        lines: &[(Series::LagSeconds, "age of the last heartbeat")],
         unit: Unit::Seconds,
         min_scale: 0.1,
     },
@@ -195,7 +195,7 @@ impl Axis<'_> {
                 div class="comparison" {
                     @if let Some((to, [before, after])) = self.medians(first) {
                         p {
-                            @if self.is_coarse() { "Median of each minute's worst " } @else { "Median " }
+                            @if self.is_coarse() { "Median by minute " } @else { "Median " }
                             strong { (chart.unit.format(before)) } " on " (self.cluster.major(to.other()))
                             " → " strong { (chart.unit.format(after)) } " on " (self.cluster.major(to))
                         }

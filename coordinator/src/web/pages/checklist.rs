@@ -76,7 +76,7 @@ fn checks(status: &OperationStatus, blockers: &[Blocker], is_dry_run: bool) -> V
         .map(|node| format!(" and {}", seconds(node.lag_ms as f64 / 1000.0)));
     let or_time = match traffic.max_lag_ms {
         0 => String::new(),
-        ms => format!(", or the WAL of {}", seconds(ms as f64 / 1000.0)),
+        ms => format!(", or the WAL written in {}", seconds(ms as f64 / 1000.0)),
     };
     let lag = |lag| {
         format!(

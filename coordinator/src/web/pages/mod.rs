@@ -39,6 +39,7 @@ use text::{command, linked, next_commands, prose};
 
 use super::actions::{Action, situation};
 use super::login::Visitor;
+use crate::driver::local_writes::split_command;
 use crate::history::Sample;
 
 /// What the page shows as the state of a cluster without an operation.
@@ -165,7 +166,16 @@ fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Markup {
 }
 
 fn lines(lines: &[String]) -> Markup {
-    html! { @if !lines.is_empty() { pre { (lines.join("\n")) } } }
+    html! {
+        @if !lines.is_empty() {
+            pre {
+                @for line in lines {
+                    @if let Some((remark, text)) = split_command(line) { (remark) (command(text)) } @else { (line) }
+                    "\n"
+                }
+            }
+        }
+    }
 }
 
 /// A time in RFC 3339, to the second.

@@ -22,6 +22,8 @@ pub(super) fn next_commands(next: &str) -> Markup {
         @for part in std::iter::once(first.trim()).chain(rest.split("; ")).filter(|part| !part.is_empty()) {
             @let start = if part.starts_with("pgleap ") { 0 } else { part.find(": pgleap ").map_or(part.len(), |at| at + 2) };
             @let (remark, text) = part.split_at(start);
+            @let is_final = remark.is_empty() && text.starts_with("pgleap finish ");
+            @let remark = if is_final { "to finish, which cannot be undone: " } else { remark };
             p { span class="dim" { (capitalized(remark)) } @if !text.is_empty() { (command(text)) } }
         }
     }
@@ -31,10 +33,26 @@ pub(super) fn next_commands(next: &str) -> Markup {
 pub(super) fn prose(text: &str) -> Markup {
     html! {
         @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 0 { (linked(part)) }
+            @if at % 2 == 0 { (with_quoted_commands(part)) }
             @else if part.starts_with("pgleap ") { (command(part)) }
             @else { code { (part) } }
         }
+    }
+}
+
+/// Hints have their commands in double quotes. So do users' names, which must not become shell syntax.
+fn with_quoted_commands(text: &str) -> Markup {
+    let is_plain = |c: char| c.is_alphanumeric() || " -_.,=/:".contains(c);
+    let found = text.match_indices("\"pgleap ").find_map(|(at, _)| {
+        let (before, quoted) = text.split_at(at);
+        let (words, rest) = quoted.strip_prefix('"')?.split_once('"')?;
+        (words.chars().all(is_plain) && !words.ends_with([' ', '.', ','])).then_some((before, words, rest))
+    });
+    match found {
+        Some((before, words, rest)) => {
+            html! { (linked(before)) (command(words)) (with_quoted_commands(rest)) }
+        }
+        None => linked(text),
     }
 }
 
@@ -96,12 +114,20 @@ mod tests {
     }
 
     #[test]
+    fn only_plain_quoted_commands_can_be_copied() {
+        let html = prose(r#"Table "pgleap ;id" differs. Run "pgleap resync a --tables s.t"."#).into_string();
+        assert_eq!(html.matches("<code>").count(), 1);
+        assert!(html.contains("Run <code>pgleap resync a --tables s.t</code><button"), "{html}");
+    }
+
+    #[test]
     fn remarks_are_not_copied() {
         let html = next_commands("pgleap convert a   (adds a standby; or roll back: pgleap reverse a)")
             .into_string();
         let commands =
             Vec::from_iter(html.split("<code>").filter_map(|part| Some(part.split_once("</code>")?.0)));
         assert_eq!(commands, ["pgleap convert a", "pgleap reverse a"]);
+        assert!(next_commands("pgleap finish a").into_string().contains("cannot be undone"));
         assert_eq!(next_commands("").into_string(), "");
     }
 }
