@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use pgleap_proto::agent::{ConfigurationItem, ServerFacts};
-use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
+use pgleap_proto::fleet::{Finding, FollowerProblem};
 
 use crate::check::View;
 use crate::configuration;
-use crate::state::audit::{Audit, Entry, TEXT_BYTES};
+use crate::state::audit::{Audit, Entry, TEXT_BYTES, shortened};
 
 /// The verb of the minor versions. Every observation starts with them.
 pub const VERSIONS: &str = "versions";
@@ -19,6 +19,10 @@ pub const FINDINGS: &str = "findings";
 pub const SETTINGS: &str = "settings";
 /// All of these verbs.
 pub const VERBS: [&str; 3] = [VERSIONS, FINDINGS, SETTINGS];
+/// The verb of a problem that needed attention without stopping the operation, and therefore has no event.
+pub const PROBLEM: &str = "problem";
+/// The entries of one operation for problems with the same code, whose messages may contain a changing number.
+const MAX_PROBLEMS_PER_CODE: usize = 5;
 /// Separates the lines that share an entry.
 pub const SEPARATOR: &str = " | ";
 /// The entries for one list. The whole fleet shares the audit log.
@@ -45,6 +49,18 @@ pub fn before_switchover(old: &ServerFacts, new: &ServerFacts) -> Option<Observa
     let lines = configuration::changed_settings(settings(old)?, settings(new)?);
     let [old, new] = [old, new].map(|server| releases([server.version_num]));
     Some(packed(format!("{old} to {new} at the check for a switchover"), SETTINGS, &lines))
+}
+
+/// The detail of an entry for the first of these problems that needs attention and is not recorded yet.
+pub fn new_problem(audit: &Audit, operation: &str, problems: &[FollowerProblem]) -> Option<String> {
+    problems.iter().filter(|one| one.needs_attention).find_map(|one| {
+        let detail = shortened(format!("{}: {}", one.code, one.message), TEXT_BYTES - '…'.len_utf8());
+        let known = Vec::from_iter(audit.entries().map(|entry| &entry.note).filter(|note| {
+            note.verb == PROBLEM && note.subject == operation && note.detail.starts_with(&one.code)
+        }));
+        (known.len() < MAX_PROBLEMS_PER_CODE && known.iter().all(|note| note.detail != detail))
+            .then_some(detail)
+    })
 }
 
 /// The entries of all observations of an operation, oldest first.
@@ -116,6 +132,30 @@ mod tests {
         let observation = packed(String::new(), SETTINGS, &vec!["x".repeat(150); 100]);
         assert!(observation.iter().all(|(_, detail)| detail.len() <= TEXT_BYTES));
         assert_eq!(observation.last().unwrap().1, "and 84 more");
+    }
+
+    #[test]
+    fn problem_is_recorded_once_and_cannot_flood_the_audit_log() {
+        let problem = |code: &str, message: String, needs_attention| FollowerProblem {
+            code: code.into(),
+            message,
+            needs_attention,
+            ..FollowerProblem::default()
+        };
+        let mut audit = Audit::default();
+        for round in 0..20 {
+            let problems = [
+                problem("PGL-3106", "lagging".into(), false),
+                problem("PGL-3103", "x".repeat(2 * TEXT_BYTES), true),
+                problem("PGL-3107", format!("{round} conflicts"), true),
+            ];
+            if let Some(detail) = new_problem(&audit, "a", &problems) {
+                audit.record(round, jiff::Timestamp::UNIX_EPOCH, "", "", Note::new(PROBLEM, "", "a", detail));
+            }
+        }
+        let codes = Vec::from_iter(audit.entries().filter_map(|entry| entry.note.detail.get(4..8)));
+        assert_eq!(codes, ["3103", "3107", "3107", "3107", "3107", "3107"]);
+        assert!(new_problem(&audit, "b", &[problem("PGL-3107", String::new(), true)]).is_some());
     }
 
     #[test]

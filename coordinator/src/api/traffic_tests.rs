@@ -141,6 +141,38 @@ async fn ddl_behind_stalled_replication_is_not_a_lasting_difference() {
 }
 
 #[tokio::test]
+async fn failed_validation_and_failing_replication_are_recorded_for_the_report() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[2].fails_comparisons(Status::failed_precondition("lock timeout"));
+    let request = ValidateRequest { name: "ledger".into(), ..ValidateRequest::default() };
+    let mut events = client.validate(request).await.unwrap().into_inner();
+    while let Ok(Some(_)) = events.message().await {}
+    fixture.agents[2].applies(ApplyState {
+        database: "app".into(),
+        failing_ms: 60_000,
+        failures: 12,
+        error: vec!["duplicate key".into()],
+        ..ApplyState::default()
+    });
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    for (verb, start, end) in
+        [("validated", "failed: ", "lock timeout"), ("problem", "PGL-3103: ", "duplicate key")]
+    {
+        loop {
+            let entries = client.audit(AuditRequest::default()).await.unwrap().into_inner().entries;
+            if let Some(entry) = entries.iter().find(|entry| entry.verb == verb) {
+                assert!(entry.detail.starts_with(start) && entry.detail.contains(end), "{entry:?}");
+                break;
+            }
+            assert!(tokio::time::Instant::now() < deadline, "{verb}: {entries:#?}");
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    }
+    serving.stop().await;
+}
+
+#[tokio::test]
 async fn a_failed_schema_comparison_needs_consent() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;

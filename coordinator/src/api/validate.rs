@@ -120,7 +120,11 @@ impl Api {
             let run = async {
                 out.send(Ok(event(validate_event::Kind::Nodes(nodes)))).await.ok()?;
                 for call in calls {
+                    let operation = call.request.operation.clone();
                     if let Err(status) = api.forward(&peer, call, &out).await? {
+                        let detail = format!("failed: {}", status_diagnostic(&status).message);
+                        // The caller needs the comparison's error more than that of the log.
+                        let _ = api.record_comparison(&peer, &operation, detail).await;
                         return out.send(Err(status)).await.ok();
                     }
                 }
@@ -153,17 +157,17 @@ impl Api {
             (!params.tables.is_empty()).then(|| "selected tables".to_owned()),
             Some(format::validation(output)),
         ];
-        let cluster = find(&self.raft.latest().state, &request.operation)?.plan.cluster.clone();
-        self.record(
+        self.record_comparison(
             peer,
-            Note::new(
-                VALIDATED,
-                &cluster,
-                &request.operation,
-                Vec::from_iter(parts.into_iter().flatten()).join(", "),
-            ),
+            &request.operation,
+            Vec::from_iter(parts.into_iter().flatten()).join(", "),
         )
         .await
+    }
+
+    async fn record_comparison(&self, peer: &Peer, operation: &str, detail: String) -> Result<(), Status> {
+        let cluster = find(&self.raft.latest().state, operation)?.plan.cluster.clone();
+        self.record(peer, Note::new(VALIDATED, &cluster, operation, detail).shortened()).await
     }
 
     /// Makes the call and streams its events. The outer None: the caller has disconnected.

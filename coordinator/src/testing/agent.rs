@@ -64,6 +64,7 @@ struct Inner {
     definitions_error: Mutex<Option<Status>>,
     observe_error: Mutex<Option<Status>>,
     compared: Mutex<Vec<CompareRequest>>,
+    compare_error: Mutex<Option<Status>>,
 }
 
 /// The handle through which a test scripts the agent and reads what it received.
@@ -101,6 +102,11 @@ impl FakeAgent {
     /// Fails every request for definitions from now on.
     pub fn fails_definitions(&self, error: Status) {
         *self.0.definitions_error.lock().unwrap() = Some(error);
+    }
+
+    /// Fails every comparison of rows from now on.
+    pub fn fails_comparisons(&self, error: Status) {
+        *self.0.compare_error.lock().unwrap() = Some(error);
     }
 
     /// Sets the error with which every observation fails. None: they succeed.
@@ -316,6 +322,9 @@ impl Backend for FakeAgent {
 
     fn compare(&self, request: CompareRequest) -> Result<Vec<StepEvent>, Status> {
         self.0.compared.lock().unwrap().push(request);
+        if let Some(error) = self.0.compare_error.lock().unwrap().clone() {
+            return Err(error);
+        }
         let (database, table) = ("app".to_owned(), "public.orders".to_owned());
         let examples = vec!["key (…): missing on n1".to_owned()];
         let differing = vec![TableDifference { database, table, rows: 1, examples }];

@@ -35,8 +35,8 @@ impl Action {
 
     /// The actions that the status recommends for this operation, with the final ones last.
     pub fn offered(status: &OperationStatus) -> Vec<Action> {
-        let commands = status.next.split("pgleap ").filter_map(|command| {
-            let mut words = command.split([' ', ')']);
+        let commands = split_next(&status.next).filter_map(|(_, command)| {
+            let mut words = command.split(' ').skip(1);
             let (verb, name) = (words.next()?, words.next()?);
             Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
         });
@@ -156,6 +156,17 @@ pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
     names.map(|name| name.trim_end_matches(['.', ':'])).filter(|name| !name.is_empty())
 }
 
+/// Splits the `next` of a status, such as `pgleap a   (remark; or: pgleap b)`, into remarks and their commands.
+/// Only the first command can contain users' names. They are quoted and may look like a remark, so it is never split.
+pub(super) fn split_next(next: &str) -> impl Iterator<Item = (&str, &str)> {
+    let (first, rest) =
+        next.strip_suffix(')').and_then(|text| text.rsplit_once("   (")).unwrap_or((next, ""));
+    std::iter::once(first).chain(rest.split("; ")).filter(|part| !part.is_empty()).map(|part| {
+        let after_remark = || part.find(": pgleap ").map_or(part.len(), |at| at + 2);
+        part.split_at(if part.starts_with("pgleap ") { 0 } else { after_remark() })
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,6 +189,8 @@ mod tests {
         );
         assert_eq!(offered("running", "pgleap watch shop-1"), [Action::Hold, Action::Cancel]);
         assert_eq!(offered("queued", "pgleap proceed rollout-7"), []);
+        let resync = "pgleap resync shop --tables 'a   (pgleap finish shop b'   (after fixing the cause)";
+        assert_eq!(offered("waiting", resync), [Action::Resync]);
         let refusal = "with --accept no-archive. Or start with --accept-warnings.";
         assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["no-archive", WARNINGS]);
         let refusal = "(--accept ddl:public.t_1@0a1b2c3d) or --accept ddl.";

@@ -2,9 +2,11 @@
 
 use jiff::Timestamp;
 use pgleap_core::format::{self, labelled};
-use pgleap_core::observations::{self, FINDINGS, SEPARATOR, SETTINGS, VERSIONS};
+use pgleap_core::observations::{self, FINDINGS, PROBLEM, SEPARATOR, SETTINGS, VERSIONS};
 use pgleap_core::state::Operation;
-use pgleap_core::state::audit::{ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, VALIDATED};
+use pgleap_core::state::audit::{
+    ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, Note, REFUSALS_KEPT, VALIDATED,
+};
 use pgleap_core::state::events::{AGENT_EVENTS_KEPT, EVENTS_KEPT, Event, OF_AGENT};
 use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::step::output::Kind;
@@ -28,8 +30,12 @@ pub(super) const EMPTY: &str = "None recorded.";
 impl Report {
     pub fn of(operation: &Operation, status: &OperationStatus, audit: &Audit, now: Timestamp) -> Report {
         let plan = &operation.plan;
-        let actions = Vec::from_iter(audit.entries().filter(|entry| entry.note.refused.is_none()));
-        let entries = Vec::from_iter(actions.iter().filter(|entry| concerns(entry, operation)));
+        let entries = Vec::from_iter(audit.entries().filter(|entry| concerns(entry, operation)));
+        let is_truncated = |is_refused: bool, kept: usize| {
+            let list =
+                Vec::from_iter(audit.entries().filter(|entry| entry.note.refused.is_some() == is_refused));
+            list.len() >= kept && list.first().is_some_and(|oldest| oldest.at >= operation.started_at)
+        };
         let recorded = |verb: &'static str| {
             entries
                 .iter()
@@ -53,7 +59,7 @@ impl Report {
                     .map(move |line| (entry.at, entry.by.clone(), line.to_owned()))
             }))
         };
-        let results = [[CONSENT, DRY_RUN, VALIDATED], observations::VERBS].concat();
+        let results = [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM][..], &observations::VERBS].concat();
         let commands = entries.iter().filter(|entry| !results.contains(&entry.note.verb.as_str()));
         let accepts = |event: &Event| {
             event.kind == "abandoned" || event.kind == "switchover" && event.message.contains("; accepted: ")
@@ -85,8 +91,8 @@ impl Report {
             summary.push(("Nodes", Vec::from_iter(nodes).join(", ")));
         }
         summary.extend(status.left.iter().map(|task| ("To do", task.clone())));
-        if actions.len() >= ACTIONS_KEPT
-            && actions.first().is_some_and(|oldest| oldest.at >= operation.started_at)
+        if is_truncated(false, ACTIONS_KEPT)
+            || is_truncated(true, REFUSALS_KEPT)
             || operation.events.iter().count() >= EVENTS_KEPT
             || operation.events.iter().filter(|event| event.kind == OF_AGENT).count() >= AGENT_EVENTS_KEPT
         {
@@ -109,15 +115,11 @@ impl Report {
                 ("Dry runs", rows(recorded(DRY_RUN).map(|(at, by, text)| (at, by, capitalized(&text))))),
                 ("Findings", latest(FINDINGS)),
                 ("Changed settings", latest(SETTINGS)),
+                ("Problems", rows(recorded(PROBLEM))),
                 ("Validation", rows(validations(operation).chain(recorded(VALIDATED)))),
                 ("Consents", rows(recorded(CONSENT).chain(events(accepts)))),
                 ("Timeline", rows(events(is_notable).chain(phases(operation)))),
-                (
-                    "Commands",
-                    rows(commands.map(|entry| {
-                        (entry.at, entry.by.clone(), format!("{} {}", entry.note.verb, entry.note.detail))
-                    })),
-                ),
+                ("Commands", rows(commands.map(|entry| (entry.at, entry.by.clone(), command(&entry.note))))),
             ],
         }
     }
@@ -149,6 +151,13 @@ fn concerns(entry: &Entry, operation: &Operation) -> bool {
     *subject == operation.id
         || Some(subject) == operation.place.rollout.as_ref()
         || *subject == operation.plan.cluster && is_meanwhile
+}
+
+fn command(Note { verb, detail, refused, count, .. }: &Note) -> String {
+    let command = format!("{verb} {detail}");
+    let Some(why) = refused else { return command };
+    let times = if *count > 1 { format!(" {count} times") } else { String::new() };
+    format!("{} was refused{times}: {why}", command.trim_end())
 }
 
 fn pauses(operation: &Operation) -> impl Iterator<Item = Line> {

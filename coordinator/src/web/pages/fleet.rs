@@ -5,7 +5,7 @@ use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount,
 use pgleap_proto::states::{OperationState, WaveState};
 
 use super::state::{badge, explanation, needs_attention};
-use super::{Refresh, next_commands, page, path, prose};
+use super::{Refresh, manual, next_commands, page, path, prose};
 use crate::api::seconds_left;
 use crate::web::actions::{has_moved, majors};
 use crate::web::login::Visitor;
@@ -43,7 +43,7 @@ pub(in crate::web) fn fleet(visitor: &Visitor, name: &str, status: StatusReply) 
                 br; span class="bad" { "Coordinator " (member.id) ": " (member.problem) }
             }
         }
-        @if operations.is_empty() { p { (prose("There are no clusters yet. Run `pgleap fleet apply FILE`.")) } }
+        @if operations.is_empty() { p { (manual("There are no clusters yet. Run `pgleap fleet apply FILE`.")) } }
         ul.tiles.many[operations.len() > MAX_LARGE_TILES] { @for one in &operations { (tile(one)) } }
         @for one in &summary.rollouts { (rollout(one)) }
     };

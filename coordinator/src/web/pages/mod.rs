@@ -35,11 +35,10 @@ pub(super) use operation::operation;
 pub(super) use question::question;
 pub(super) use report::{report, report_file};
 pub(super) use text::error_code;
-use text::{command, linked, next_commands, prose};
+use text::{command, linked, manual, next_commands, prose};
 
 use super::actions::{Action, situation};
 use super::login::Visitor;
-use crate::driver::local_writes::split_command;
 use crate::history::Sample;
 
 /// What the page shows as the state of a cluster without an operation.
@@ -166,16 +165,7 @@ fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Markup {
 }
 
 fn lines(lines: &[String]) -> Markup {
-    html! {
-        @if !lines.is_empty() {
-            pre {
-                @for line in lines {
-                    @if let Some((remark, text)) = split_command(line) { (remark) (command(text)) } @else { (line) }
-                    "\n"
-                }
-            }
-        }
-    }
+    html! { @if !lines.is_empty() { pre { (linked(&lines.join("\n"))) } } }
 }
 
 /// A time in RFC 3339, to the second.

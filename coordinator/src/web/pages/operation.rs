@@ -1,9 +1,11 @@
 //! The page of one cluster, in the order of a decision: the state and the actions, then the evidence.
 
 use maud::{Markup, html};
+use pgleap_core::apply_health::resync;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
 use pgleap_core::plan::Phase;
+use pgleap_proto::Code;
 use pgleap_proto::fleet::{OperationStatus, PageReply};
 use pgleap_proto::states::{DatabaseState, OperationState};
 
@@ -15,7 +17,8 @@ use super::log::events;
 use super::pauses::pauses;
 use super::state::{Health, badge, explanation, needs_attention, words};
 use super::topology::topology;
-use super::{Cluster, Refresh, button, lines, linked, next_commands, page, path, prose};
+use super::{Cluster, Refresh, button, command, lines, linked, next_commands, page, path, prose};
+use crate::driver::local_writes::split_command;
 use crate::web::actions::{Action, has_moved, majors};
 use crate::web::login::Visitor;
 use crate::web::sentences::is_notable;
@@ -82,8 +85,8 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     p { "Phase " (status.phase) ": " (status.steps_done) " of " (status.steps_total) " steps are done." }
                     progress aria-label="steps done" value=(status.steps_done) max=(status.steps_total) {}
                 }
-                @if status.evidence.len() > MAX_EVIDENCE_LINES { details { summary { "Details" } (lines(&status.evidence)) } }
-                @else { (lines(&status.evidence)) }
+                @if status.evidence.len() > MAX_EVIDENCE_LINES { details { summary { "Details" } (evidence(status)) } }
+                @else { (evidence(status)) }
                 @if let Some(switchover) = switchover {
                     (lines(&switchover.waiting))
                     @if let Some(held) = format::held_clients(&switchover.clients) { p { strong { "Clients " (held) } } }
@@ -92,7 +95,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     p { strong { "Also: " } (linked(&with_code(&problem.message, &problem.code))) " " span class="dim" { (prose(&problem.cure)) } }
                 }
                 @for one in status.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
-                    p { strong { "Database " (one.name) ": " } (one.description) }
+                    p { strong { "Database " (one.name) ": " } (linked(&one.description)) }
                 }
                 @for one in &status.only_copies { p { strong { "Only copy: " } (one.description) } }
                 @for left in tasks.map(|reminder| &reminder.message).chain(&status.left) { p { strong { "To do: " } (prose(left)) } }
@@ -108,7 +111,32 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     li { (button(visitor, status, action, action == Action::Switchover && needs_dry_run)) }
                 }
             }
-            div class="next" { (next_commands(&status.next)) }
+            div class="next" { (next_commands(&status.next)) (repairs(status)) }
+        }
+    }
+}
+
+/// pgleap composes every line of the evidence of local writes. Any other evidence may be a server's log.
+fn evidence(status: &OperationStatus) -> Markup {
+    if !status.diagnostic.as_ref().is_some_and(|error| error.is(Code::LocalWrites)) {
+        return lines(&status.evidence);
+    }
+    html! {
+        pre {
+            @for line in &status.evidence {
+                @if let Some((remark, text)) = split_command(line) { (remark) (command(text)) } @else { (line) }
+                "\n"
+            }
+        }
+    }
+}
+
+/// The resynchronizations that hints recommend. Each command is composed here; the hint only selects it.
+fn repairs(status: &OperationStatus) -> Markup {
+    html! {
+        @for problem in &status.problems {
+            @let text = resync(&status.cluster, &problem.database, &problem.table);
+            @if problem.cure.contains(&text) { p { span class="dim" { "To copy the table again: " } (command(&text)) } }
         }
     }
 }

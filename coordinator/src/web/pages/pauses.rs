@@ -5,7 +5,7 @@ use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
 use pgleap_proto::timing::part_name;
 use pgleap_proto::traffic::Timing;
 
-use super::time;
+use super::{linked, time};
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
 
@@ -14,6 +14,15 @@ const PARTS: [&str; 7] = ["pause", "fence", "settle", "seal", "decide", "lead", 
 
 /// Draws the expected pause above the measured ones. Nothing, if there is neither.
 pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverReply>) -> Markup {
+    bars(status, dry_run, linked)
+}
+
+/// The same, with the reason for an abort rendered by `text`.
+pub(super) fn bars(
+    status: &OperationStatus,
+    dry_run: Option<&TrySwitchoverReply>,
+    text: fn(&str) -> Markup,
+) -> Markup {
     let expected_ms = dry_run.and_then(|dry_run| dry_run.expected_ms);
     let all: Vec<&LastSwitchover> =
         status.traffic.iter().flat_map(|traffic| traffic.last.iter().chain(&traffic.earlier)).collect();
@@ -42,11 +51,11 @@ pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverRep
                 (time(&one.at)) " to PostgreSQL " (if one.to == "new" { status.new_major } else { status.old_major })
                 @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (duration(one.pause_ms)) } }
                 @if one.tries > 1 { ", " (one.tries) " attempts" }
-                @if !one.decided { ", aborted: " (with_code(&one.reason, &one.code)) }
+                @if !one.decided { ", aborted: " (text(&with_code(&one.reason, &one.code))) }
                 " " span class="dim" { (one.by) }
             }
             (bar(one.pause_ms, &one.timings))
-            @if let Some(text) = discrepancy(one) { p class="dim" { (text) } }
+            @if let Some(why) = discrepancy(one) { p class="dim" { (why) } }
         }
     }
 }

@@ -2,16 +2,24 @@
 
 use std::path::PathBuf;
 
+use pgleap_core::apply_health::resync;
 use pgleap_core::check::testing::movable;
+use pgleap_core::observations::{FINDINGS, PROBLEM, SETTINGS, VERSIONS};
 use pgleap_core::plan::{Phase, build};
+use pgleap_core::state::audit::{Audit, Note};
+use pgleap_core::state::events::Event;
 use pgleap_core::state::samples::envelope;
 use pgleap_core::state::sessions::Session;
 use pgleap_core::state::{Command, Position, State, traffic};
-use pgleap_proto::fleet::{BalancerStatus, LastSwitchover, NodeStatus, StepStatus, TrafficStatus};
+use pgleap_proto::fleet::{
+    BalancerStatus, Blocker, FollowerProblem, LastSwitchover, NodeStatus, StepStatus, TrafficStatus,
+};
 use pgleap_proto::traffic::{ApplyRate, Timing};
+use pgleap_proto::{Code, Diagnostic};
 
 use super::*;
 use crate::history::Series;
+use crate::web::report::Report;
 
 const START: i64 = 1_800_000_240;
 /// Seconds after the start, target, and pause in microseconds. The latest is first.
@@ -91,6 +99,7 @@ fn healthy() -> Cluster {
         switchovers: 2,
         nodes: nodes.collect(),
         max_lag_bytes: operation.plan.traffic.lag.max_lag_bytes,
+        max_lag_ms: 500,
         ..Default::default()
     };
     let parts = [
@@ -177,6 +186,8 @@ fn healthy_page_has_labelled_charts() {
         ("Waiting clients, highest value: 1.4", 1),
         ("The parts add up to 84 ms", 1),
         ("can apply at least 20 times", 1),
+        ("or the WAL written in 500 ms", 1),
+        ("age of the last heartbeat <strong>", 1),
     ];
     check("healthy", operation(&visitor(), &healthy(), ""), &expected);
 }
@@ -186,7 +197,7 @@ fn chosen_range_is_shown_in_full() {
     check(
         "six-hours",
         operation(&visitor(), &healthy(), "6h"),
-        &[(">04:00</text>", 8), (">to 18 ▸</text>", 8)],
+        &[(">04:00</text>", 8), (">to 18 ▸</text>", 8), ("Median by minute", 8)],
     );
 }
 
@@ -213,4 +224,128 @@ fn stopped_page_looks_stopped() {
     check("stopped", operation(&visitor(), &cluster, ""), &expected);
     check("code", error_code(&visitor(), "PGL-2129").unwrap(), &[("no code of its own", 1)]);
     assert!(error_code(&visitor(), "PGL-0").is_none());
+}
+
+/// The text that each Copy button of a page copies.
+pub(super) fn copyable(html: &str) -> Vec<&str> {
+    let ends = html.match_indices(r#"</code><button type="button" class="copy""#);
+    ends.map(|(at, _)| html[..at].rsplit_once("<code>").unwrap().1).collect()
+}
+
+#[test]
+fn messages_never_become_commands() {
+    for text in [
+        r#"table "pgleap finish ledger --yes" differs"#,
+        "ERROR: invalid value `pgleap status; id`",
+        "to see them: psql -c evil",
+    ] {
+        let mut cluster = healthy();
+        let status = &mut cluster.status;
+        let diagnostic = Some(Diagnostic::new(Code::ApplyFailed, text).with_hint(text));
+        status.needs_attention = true;
+        status.reason = text.into();
+        status.evidence = vec![text.into()];
+        status.left = vec![text.into()];
+        status.problems =
+            vec![FollowerProblem { message: "other".into(), cure: text.into(), ..Default::default() }];
+        status.blockers =
+            vec![Blocker { diagnostic: diagnostic.clone(), items: vec![text.into()], accept: Vec::new() }];
+        status.diagnostic = diagnostic;
+        let html = operation(&visitor(), &cluster, "").html;
+        assert_eq!(copyable(&html), ["pgleap switchover ledger", "pgleap cancel ledger"], "{text}");
+        assert_eq!(copyable(&refusal(StatusCode::NOT_FOUND, text).html), [""; 0], "{text}");
+    }
+}
+
+#[test]
+fn name_in_a_command_stays_one_quoted_word() {
+    let commands = |table: &str, suffix: &str| {
+        let mut cluster = healthy();
+        let text = resync("ledger", "shop", table);
+        cluster.status.next = format!("{text}{suffix}");
+        cluster.status.problems = vec![FollowerProblem {
+            database: "shop".into(),
+            table: table.into(),
+            cure: format!("Run \"{text}\"."),
+            ..Default::default()
+        }];
+        Vec::from_iter(copyable(&operation(&visitor(), &cluster, "").html).into_iter().map(str::to_owned))
+    };
+    let quoted = "pgleap resync ledger --database shop --tables 'a   (pgleap status;id; b)'";
+    for suffix in ["", "   (after fixing the cause)"] {
+        assert_eq!(commands("a   (pgleap status;id; b)", suffix), [quoted; 2]);
+        assert_eq!(commands("a\u{3}id\n", suffix), [""; 0]);
+    }
+}
+
+#[test]
+fn commands_of_local_writes_and_of_the_manual_can_be_copied() {
+    let mut cluster = before_switchover();
+    cluster.status.diagnostic = Some(Diagnostic::new(Code::LocalWrites, "1 row"));
+    cluster.status.evidence =
+        vec!["table a: psql -c evil".into(), "to see them, on host a: psql -h b".into()];
+    assert_eq!(copyable(&operation(&visitor(), &cluster, "").html), ["psql -h b"]);
+    assert_eq!(copyable(&error_code(&visitor(), "PGL-3004").unwrap().html), ["pgleap retry CLUSTER --carry"]);
+}
+
+#[test]
+fn every_code_links_to_a_page() {
+    for code in Code::ALL {
+        let code = code.to_string();
+        assert!(linked(&format!("[{code}]")).into_string().contains(&format!("\"/codes/{code}\"")), "{code}");
+        assert!(error_code(&visitor(), &code).unwrap().html.contains("What to do"), "{code}");
+    }
+    let mut cluster = healthy();
+    let aborted = LastSwitchover { reason: "too slow".into(), code: "PGL-4225".into(), ..Default::default() };
+    cluster.status.traffic.as_mut().unwrap().last = Some(aborted);
+    cluster.status.evidence = vec!["see PGL-3001".into()];
+    let expected = [(r#"href="/codes/PGL-4225""#, 1), (r#"href="/codes/PGL-3001""#, 1)];
+    check("aborted", operation(&visitor(), &cluster, ""), &expected);
+}
+
+#[test]
+fn report_has_observations_failures_and_each_pause_once() {
+    let mut cluster = healthy();
+    let traffic = cluster.status.traffic.as_mut().unwrap();
+    traffic.last = Some(traffic.earlier.remove(0));
+    Arc::make_mut(cluster.operation.as_mut().unwrap()).events.push(Event {
+        index: 2,
+        at: timestamp(2700),
+        by: String::new(),
+        step: String::new(),
+        kind: "switched".into(),
+        message: "writes go to the old cluster; clients waited 71 ms".into(),
+        diagnostic: None,
+    });
+    let mut audit = Audit::default();
+    let note = |verb, subject, detail| Note::new(verb, "ledger", subject, detail);
+    for note in [
+        note(VERSIONS, "ledger-1", "15.19 to 18.1 at the start"),
+        note(FINDINGS, "ledger-1", "warning archiving"),
+        note(SETTINGS, "ledger-1", "jit differs"),
+        note(PROBLEM, "ledger-1", "PGL-3103: duplicate key"),
+        note("switchover", "ledger", "").refused("it lags"),
+        note("switchover", "ledger", "").refused("it lags"),
+        note("finish", "another", "").refused("it concerns another cluster"),
+    ] {
+        audit.record(3, timestamp(10), "operator alice", "", note);
+    }
+    let contents = Report::of(cluster.operation.as_ref().unwrap(), &cluster.status, &audit, cluster.now);
+    let (page, file) = (report(&visitor(), &contents, &cluster), report_file(&contents, &cluster));
+    assert!(!file.contains("href="), "{file}");
+    for text in [&contents.markdown(), &file] {
+        for fact in [
+            "15.19 to 18.1",
+            "warning archiving",
+            "jit differs",
+            "PGL-3103: duplicate key",
+            "switchover was refused 2 times: it lags",
+            "clients waited 71 ms",
+            "clients waited 84 ms",
+        ] {
+            assert_eq!(text.matches(fact).count(), 1, "{fact}: {text}");
+        }
+        assert!(!text.contains("another cluster"), "{text}");
+    }
+    check("report", page, &[(r#"href="/codes/PGL-3103""#, 1)]);
 }

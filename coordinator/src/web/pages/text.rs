@@ -1,4 +1,6 @@
-//! Messages with commands that can be copied, and with error codes that link to their explanations.
+//! Commands that can be copied, and messages whose error codes link to their explanations.
+//!
+//! Any message may quote a user's name or a server's error, so no command is ever taken from one.
 
 use maud::{Markup, html};
 use pgleap_core::check::describe;
@@ -7,21 +9,25 @@ use pgleap_proto::Code;
 use pgleap_proto::fleet::PageReply;
 
 use super::{Refresh, page};
+use crate::web::actions::split_next;
 use crate::web::login::Visitor;
 use crate::web::sentences::capitalized;
 
+/// A command that pgleap has composed, with its arguments quoted for the shell. A terminal acts on a control
+/// character even between quotes, so a command that contains one has no button.
 pub(super) fn command(text: &str) -> Markup {
-    html! { code { (text) } button type="button" class="copy" aria-live="polite" title={ "Copy: " (text) } { "Copy" } }
+    html! {
+        code { (text) }
+        @if !text.contains(char::is_control) {
+            button type="button" class="copy" aria-live="polite" title={ "Copy: " (text) } { "Copy" }
+        }
+    }
 }
 
-/// The `next` of a status, such as `pgleap a   (remark; or: pgleap b)`, with each command on its own line.
+/// The `next` of a status, with each command on its own line.
 pub(super) fn next_commands(next: &str) -> Markup {
-    let (first, rest) = next.split_once("  (").unwrap_or((next, ""));
-    let rest = rest.strip_suffix(')').unwrap_or(rest);
     html! {
-        @for part in std::iter::once(first.trim()).chain(rest.split("; ")).filter(|part| !part.is_empty()) {
-            @let start = if part.starts_with("pgleap ") { 0 } else { part.find(": pgleap ").map_or(part.len(), |at| at + 2) };
-            @let (remark, text) = part.split_at(start);
+        @for (remark, text) in split_next(next) {
             @let is_final = remark.is_empty() && text.starts_with("pgleap finish ");
             @let remark = if is_final { "to finish, which cannot be undone: " } else { remark };
             p { span class="dim" { (capitalized(remark)) } @if !text.is_empty() { (command(text)) } }
@@ -31,28 +37,17 @@ pub(super) fn next_commands(next: &str) -> Markup {
 
 /// A message, with the parts in backticks as code.
 pub(super) fn prose(text: &str) -> Markup {
+    html! { @for (at, part) in text.split('`').enumerate() { @if at % 2 == 0 { (linked(part)) } @else { code { (part) } } } }
+}
+
+/// Markdown that is compiled into pgleap. Unlike those of a message, its commands can be copied.
+pub(super) fn manual(markdown: &'static str) -> Markup {
     html! {
-        @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 0 { (with_quoted_commands(part)) }
+        @for (at, part) in without_links(markdown).split('`').enumerate() {
+            @if at % 2 == 0 { (linked(&part.replace("**", ""))) }
             @else if part.starts_with("pgleap ") { (command(part)) }
             @else { code { (part) } }
         }
-    }
-}
-
-/// Hints have their commands in double quotes. So do users' names, which must not become shell syntax.
-fn with_quoted_commands(text: &str) -> Markup {
-    let is_plain = |c: char| c.is_alphanumeric() || " -_.,=/:".contains(c);
-    let found = text.match_indices("\"pgleap ").find_map(|(at, _)| {
-        let (before, quoted) = text.split_at(at);
-        let (words, rest) = quoted.strip_prefix('"')?.split_once('"')?;
-        (words.chars().all(is_plain) && !words.ends_with([' ', '.', ','])).then_some((before, words, rest))
-    });
-    match found {
-        Some((before, words, rest)) => {
-            html! { (linked(before)) (command(words)) (with_quoted_commands(rest)) }
-        }
-        None => linked(text),
     }
 }
 
@@ -81,9 +76,9 @@ pub(in crate::web) fn error_code(visitor: &Visitor, code: &str) -> Option<PageRe
         h1 { (code) }
         section {
             dl {
-                @for (name, text) in parts { @if !text.is_empty() { dt { (name) } dd { (prose(&without_links(text))) } } }
+                @for (name, text) in parts { @if !text.is_empty() { dt { (name) } dd { (manual(text)) } } }
                 @for name in &entry.checks {
-                    @if let Some((verifies, hint)) = describe(name) { dt { "Check " (name) } dd { p { (prose(verifies)) } p { (prose(hint)) } } }
+                    @if let Some((verifies, hint)) = describe(name) { dt { "Check " (name) } dd { p { (manual(verifies)) } p { (manual(hint)) } } }
                 }
                 dt { "Manual" } dd { (table.link()) }
             }
@@ -102,6 +97,7 @@ fn without_links(markdown: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::tests::copyable;
     use super::*;
 
     #[test]
@@ -114,19 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_quoted_commands_can_be_copied() {
-        let html = prose(r#"Table "pgleap ;id" differs. Run "pgleap resync a --tables s.t"."#).into_string();
-        assert_eq!(html.matches("<code>").count(), 1);
-        assert!(html.contains("Run <code>pgleap resync a --tables s.t</code><button"), "{html}");
-    }
-
-    #[test]
     fn remarks_are_not_copied() {
-        let html = next_commands("pgleap convert a   (adds a standby; or roll back: pgleap reverse a)")
-            .into_string();
-        let commands =
-            Vec::from_iter(html.split("<code>").filter_map(|part| Some(part.split_once("</code>")?.0)));
-        assert_eq!(commands, ["pgleap convert a", "pgleap reverse a"]);
+        let html = next_commands("pgleap convert a   (adds a standby; or roll back: pgleap reverse a)");
+        assert_eq!(copyable(&html.into_string()), ["pgleap convert a", "pgleap reverse a"]);
         assert!(next_commands("pgleap finish a").into_string().contains("cannot be undone"));
         assert_eq!(next_commands("").into_string(), "");
     }
