@@ -37,8 +37,14 @@ pub fn authentication(old: &[Item], new: &[Item]) -> Vec<String> {
 
 /// The settings that a file has on either primary. A default that a major version has changed is no difference.
 pub fn settings(old: &[Item], new: &[Item]) -> Vec<String> {
+    // The second digest is that of the text in a file. A value from one primary's command line does not excuse a
+    // difference from the other's file.
+    let is_compared = |both: [Option<&Item>; 2]| {
+        let in_files = Vec::from_iter(both.into_iter().flatten().filter(|item| item.digests.len() > 1));
+        !in_files.is_empty() && in_files.iter().all(|item| !item.may_differ)
+    };
     differences(old, new, |name, both| match both {
-        _ if both.iter().flatten().any(|item| item.may_differ) => false,
+        _ if !is_compared(both) => false,
         [Some(old), Some(new)] => {
             !LIMITS.contains(&name) || new.shown.parse::<u64>().ok() < old.shown.parse().ok()
         }
@@ -84,17 +90,16 @@ fn differences(
 mod tests {
     use super::*;
 
-    /// `name=value` is set, and `name:value` is a default.
+    /// `name=value` is set in a file, `name!value` on the command line, and `name:value` is a default.
     fn items(text: &str) -> Vec<Item> {
         let item = |word: &str| {
-            let (name, value) = word.split_once(['=', ':']).unwrap();
-            let is_default = word.contains(':');
+            let (name, value) = word.split_once(['=', '!', ':']).unwrap();
             Item {
                 name: name.into(),
                 shown: value.into(),
-                digests: vec![value.into()],
-                is_default,
-                may_differ: name == "port",
+                digests: vec![value.into(); if word.contains('=') { 2 } else { 1 }],
+                is_default: word.contains(':'),
+                may_differ: name == "port" || word.contains('!'),
             }
         };
         text.split(' ').map(item).collect()
@@ -117,6 +122,14 @@ mod tests {
             names(&changed_settings(&old, &new)).join(" "),
             "added app.key jit max_connections max_locks_per_transaction port removed work_mem"
         );
+    }
+
+    #[test]
+    fn command_line_is_reported_and_blocks_only_against_a_file() {
+        let old = items("jit!off log_directory=/logs logging_collector:off");
+        let new = items("jit:on log_directory!log logging_collector!on");
+        assert_eq!(names(&settings(&old, &new)), ["log_directory"]);
+        assert_eq!(names(&changed_settings(&old, &new)), ["jit", "log_directory", "logging_collector"]);
     }
 
     #[test]

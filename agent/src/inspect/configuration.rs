@@ -90,13 +90,19 @@ async fn settings(node: &Node, session: &Session) -> Result<Vec<ConfigurationIte
         let mut item = item(name, &row.get::<_, &str>(1).replace(&node.data_dir, "$PGDATA"), row.get(3));
         // Two major versions may print the same text differently.
         item.digests.extend(text.map(digest));
-        // pgleap turns the collector on from the command line if nothing else would rotate the log.
-        let is_own_logging = text.is_none() && row.get(5) && name.starts_with("log");
-        item.is_default = text.is_none() && !is_own_logging;
-        item.may_differ = row.get(4) || is_own_logging || is_per_cluster(name) || RAISED.contains(&name);
+        classify(&mut item, text.is_some(), (row.get(4), row.get(5)));
         item
     };
     Ok(rows.iter().map(setting).collect())
+}
+
+/// A setting from the command line is reported, but it is no reason to refuse a switchover: pgleap turns the log
+/// collector on there, for example. A file that sets it on the other primary is still compared.
+fn classify(item: &mut ConfigurationItem, is_in_file: bool, (is_altered, is_on_command_line): (bool, bool)) {
+    let name = item.name.as_str();
+    item.is_default = !is_in_file && !is_on_command_line;
+    item.may_differ =
+        is_altered || is_on_command_line && !is_in_file || is_per_cluster(name) || RAISED.contains(&name);
 }
 
 async fn dynamic(config: &AgentConfig, node: &Node) -> Result<Option<Vec<ConfigurationItem>>> {
@@ -131,6 +137,25 @@ fn flatten(name: &str, value: &Value, items: &mut Vec<ConfigurationItem>) {
                 other => other,
             };
             items.push(item(name, text, !name.starts_with("postgresql.") || value.is_boolean()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setting_from_the_command_line_is_reported_and_may_differ() {
+        let flags = |name, is_in_file, is_on_command_line| {
+            let mut item = item(name, "on", true);
+            classify(&mut item, is_in_file, (false, is_on_command_line));
+            (item.is_default, item.may_differ)
+        };
+        for name in ["logging_collector", "jit"] {
+            assert_eq!(flags(name, false, true), (false, true), "{name}");
+            assert_eq!(flags(name, true, true), (false, false), "{name}: a file sets it too");
+            assert_eq!(flags(name, false, false), (true, false), "{name}");
         }
     }
 }
