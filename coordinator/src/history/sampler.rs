@@ -9,6 +9,7 @@ use pgleap_core::state::{Operation, Stage, Status as Lifecycle};
 use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::fleet::web_client::WebClient;
 use pgleap_proto::fleet::{OperationStatus, SamplesRequest};
+use pgleap_proto::traffic::ApplyRate;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
@@ -132,9 +133,12 @@ fn value(series: Series, status: &OperationStatus, clients: Option<Clients>) -> 
         Series::LagSeconds => u64::try_from(status.subscriber()?.lag_ms).ok()? as f64 / 1000.0,
         // All databases share the WAL, so the one that is furthest behind counts, or one that has just caught up.
         Series::Applied => {
-            let rates =
-                rates.map(|rate| (rate.is_lagging.then_some(rate.lag_bytes), rate.applied_bytes_per_second));
-            rates.max()?.1 as f64
+            // A stalled database is not called lagging until it lacks 256 kB.
+            let behind = |rate: &ApplyRate| {
+                let is_stalled = rate.applied_bytes_per_second == 0 && rate.lag_bytes > 0;
+                (rate.is_lagging || is_stalled).then_some(rate.lag_bytes)
+            };
+            rates.map(|rate| (behind(rate), rate.applied_bytes_per_second)).max()?.1 as f64
         }
         // Early on, only the guard knows the rate. Its average is 0 until it has enough readings.
         Series::Written => {
@@ -152,8 +156,6 @@ fn value(series: Series, status: &OperationStatus, clients: Option<Clients>) -> 
 
 #[cfg(test)]
 mod tests {
-    use pgleap_proto::traffic::ApplyRate;
-
     use super::*;
 
     #[test]
@@ -164,7 +166,7 @@ mod tests {
                     written_bytes_per_second,
                     applied_bytes_per_second,
                     lag_bytes,
-                    is_lagging: lag_bytes > 0,
+                    is_lagging: lag_bytes >= 99,
                     ..ApplyRate::default()
                 });
             value(Series::Applied, &OperationStatus { apply_rates: rates.into(), ..Default::default() }, None)
@@ -172,6 +174,7 @@ mod tests {
         assert_eq!(applied([(5, 5, 0), (5, 0, 99)]), Some(0.0));
         assert_eq!(applied([(5, 5, 0), (5, 20, 99)]), Some(20.0));
         assert_eq!(applied([(5, 5, 0), (5, 20, 0)]), Some(20.0));
+        assert_eq!(applied([(5, 5, 3), (5, 0, 50)]), Some(0.0), "stalled, but not far behind");
         assert_eq!(applied([(0, 0, 0); 2]), None);
     }
 
