@@ -35,6 +35,18 @@ fn codes_are_unique_and_consecutive() {
     assert!(entries().map(|(_, entry)| &entry.code).is_sorted_by(|one, next| one < next));
 }
 
+/// The page and `explain` show an entry without the runbook around it.
+#[test]
+fn no_hint_is_only_a_link() {
+    let is_only_link = |hint: &str| {
+        hint.trim_start_matches("See ").starts_with('[') && hint.find(')') == Some(hint.len() - 1)
+    };
+    let bare = Vec::from_iter(
+        entries().filter(|(_, entry)| is_only_link(&entry.hint)).map(|(_, entry)| &entry.code),
+    );
+    assert!(bare.is_empty(), "{bare:?}");
+}
+
 /// The code that an earlier release's message is shown with.
 fn code(occasion: Occasion<'_>, message: &str) -> String {
     shown(occasion, &Diagnostic::or_text(None, message))
