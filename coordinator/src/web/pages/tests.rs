@@ -285,7 +285,8 @@ fn commands_of_local_writes_and_of_the_manual_can_be_copied() {
     cluster.status.evidence =
         vec!["table a: psql -c evil".into(), "to see them, on host a: psql -h b".into()];
     assert_eq!(copyable(&operation(&visitor(), &cluster, "").html), ["psql -h b"]);
-    assert_eq!(copyable(&error_code(&visitor(), "PGL-3004").unwrap().html), ["pgleap retry CLUSTER --carry"]);
+    let commands = ["pgleap retry CLUSTER --carry", "pgleap status CLUSTER", "pgleap events CLUSTER"];
+    assert_eq!(copyable(&error_code(&visitor(), "PGL-3004").unwrap().html), commands);
 }
 
 #[test]
