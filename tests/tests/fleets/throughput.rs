@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use pgleap_proto::traffic::ApplyRate;
 use pgleap_tests::busy::{self, DATABASE, Load};
 use pgleap_tests::failovers::TIMEOUT;
@@ -80,7 +81,10 @@ async fn prefetching_follows_a_load_that_is_bound_by_reads() -> Result<()> {
     scenario.fleet.held("n1", failpoint, LIMIT).await?;
     for writer in [Side::Old, Side::New] {
         let [publisher, subscriber] = [writer, writer.other()].map(|side| scenario.leader(side).clone());
+        // The coordinator would stop the operation if it found the server down during a step.
+        scenario.fleet.signal_member(1, Signal::SIGSTOP)?;
         busy::restart(&subscriber, &scenario.fleet.base, "24MB", Duration::from_millis(4)).await?;
+        scenario.fleet.signal_member(1, Signal::SIGCONT)?;
         if writer == Side::Old {
             scenario.fleet.release("n1", failpoint)?;
         }
