@@ -96,6 +96,17 @@ fn inspect_reports_schema_objects_that_break_replication() {
         assert_eq!(refused("names"), [r#"role "two\nlines""#]);
         assert_eq!(facts.refusals.len(), 3, "{:?}", facts.refusals);
 
+        // The inspection for a switchover finds the data that is not replicated, and measures no sizes.
+        let nodes = vec![NodeQuery { node: Some(old.clone()), for_switchover: true, ..Default::default() }];
+        let short = InspectRequest { nodes, ..InspectRequest::default() };
+        let short = of_postgres(&inspect(&servers.context("inspect").config, &short).await);
+        assert_eq!(
+            (short.unlogged_tables, short.unlogged_tables_are_empty),
+            (vec!["public.cache".to_owned()], false)
+        );
+        assert!(short.copies_large_objects && short.copies_unlogged_tables);
+        assert_eq!((short.size_bytes, short.no_replica_identity.len()), (0, 0));
+
         // Following the hint leads to no further finding.
         let of = |table: &str| {
             let fix = facts.cures.iter().find(|fix| fix.entry.starts_with(table));

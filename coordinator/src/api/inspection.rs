@@ -183,7 +183,7 @@ impl Api {
         topology: &TrafficTopology,
         side: Side,
     ) -> Result<ServerFacts, Diagnostic> {
-        self.query_primary(topology, side, NodeQuery::default()).await
+        self.query_primary(topology, side, NodeQuery { without_contents: true, ..NodeQuery::default() }).await
     }
 
     async fn query_primary(

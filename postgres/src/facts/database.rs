@@ -22,8 +22,8 @@ use crate::{collations, large_objects, neighbors, unlogged};
 /// Number of names to list for each kind of problem. The last entry counts the rest.
 const MAX_LISTED: usize = 10_000;
 
-/// All databases, with the facts from the shared catalogs.
-pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
+/// All databases, with the facts from the shared catalogs. Measuring their sizes takes a system call for each file.
+pub(super) async fn list(session: &Session, with_sizes: bool) -> Result<Vec<DatabaseFacts>> {
     let actual_version = if session.version().has(Feature::DatabaseCollations) {
         "pg_database_collation_actual_version(d.oid)"
     } else {
@@ -34,7 +34,8 @@ pub(super) async fn list(session: &Session) -> Result<Vec<DatabaseFacts>> {
     let statement = format!(
         "SELECT to_jsonb(d) - 'datacl' - 'datname' || jsonb_build_object('oid', d.oid), \
          pg_encoding_to_char(d.encoding)::text, \
-                coalesce(CASE WHEN has_database_privilege(d.oid, 'CONNECT') THEN pg_database_size(d.oid) END, 0), \
+         coalesce(CASE WHEN {with_sizes} AND has_database_privilege(d.oid, 'CONNECT') \
+           THEN pg_database_size(d.oid) END, 0), \
          {actual_version}, replace(d.datname::text, chr(92), repeat(chr(92), 2))::bytea \
          FROM pg_catalog.pg_database d ORDER BY d.datname"
     );
@@ -70,7 +71,11 @@ fn from_row(row: &Row) -> DatabaseFacts {
 }
 
 /// Connects to the database and adds the facts about its content. Returns its foreign servers.
-pub(super) async fn fill(node: &dyn crate::Server, facts: &mut DatabaseFacts) -> Result<Vec<ForeignServer>> {
+pub(super) async fn fill(
+    node: &dyn crate::Server,
+    facts: &mut DatabaseFacts,
+    for_switchover: bool,
+) -> Result<Vec<ForeignServer>> {
     let session = node.connect(&facts.name).await?;
     let counts = session
         .query_one(COUNTS, &[])
@@ -81,8 +86,6 @@ pub(super) async fn fill(node: &dyn crate::Server, facts: &mut DatabaseFacts) ->
     facts.sequences = count(1);
     facts.materialized_views = count(2);
     facts.large_objects = count(3);
-    facts.extensions = extensions(&session).await?;
-    (facts.no_replica_identity, facts.cures) = with_fixes(&session, NO_REPLICA_IDENTITY).await?;
     let is_superuser = counts.get(4);
     let unlogged = session
         .query(&*unlogged::for_role(UNLOGGED, is_superuser), &[])
@@ -90,28 +93,38 @@ pub(super) async fn fill(node: &dyn crate::Server, facts: &mut DatabaseFacts) ->
         .with_context(|| "could not list unlogged tables")?;
     facts.unlogged_tables = unlogged.iter().map(|row| row.get(0)).collect();
     facts.unlogged_tables_are_empty = unlogged.iter().all(|row| row.get(1));
-    facts.unlogged_references = names(&session, UNLOGGED_REFERENCES).await?;
-    facts.forced_row_security = names(&session, FORCED_ROW_SECURITY).await?;
-    facts.unqualified_functions = names(&session, UNQUALIFIED_FUNCTIONS).await?;
-    facts.generated_identity = names(&session, GENERATED_IDENTITY).await?;
-    facts.refused_columns = names(&session, REFUSED_COLUMNS).await?;
-    facts.replica_triggers = names(&session, REPLICA_TRIGGERS).await?;
-    facts.applied_functions = names(&session, APPLIED_FUNCTIONS).await?;
-    facts.code_authors = names(&session, CODE_AUTHORS).await?;
-    facts.foreign_attribute_options = names(&session, ATTRIBUTE_OPTIONS).await?;
-    facts.slow_tables = names(&session, super::writes::SLOW_TABLES).await?;
-    facts.event_triggers = names(&session, EVENT_TRIGGERS).await?;
-    facts.collations = collations(&session).await?;
-    facts.publications = names(&session, PUBLICATIONS).await?;
-    facts.refusals = refusals::find(&session, session.version().0).await?;
-    facts.text_search_files = names(&session, TEXT_SEARCH_FILES).await?;
-    facts.subscriptions = names(&session, SUBSCRIPTIONS).await?;
-    let (publications, fixes) = with_fixes(&session, ALL_TABLES_PUBLICATIONS).await?;
-    facts.all_tables_publications = publications;
-    facts.cures.extend(fixes);
     facts.copies_large_objects = large_objects::are_within_limits(&session).await?;
     facts.copies_unlogged_tables = unlogged::list_as(&session, is_superuser).await?.1 <= MAX_UNLOGGED_BYTES;
+    if !for_switchover {
+        add_prerequisites(&session, facts).await?;
+    }
     neighbors::foreign_servers(&session).await
+}
+
+/// Adds what `check` needs to know before an operation.
+async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
+    facts.extensions = extensions(session).await?;
+    (facts.no_replica_identity, facts.cures) = with_fixes(session, NO_REPLICA_IDENTITY).await?;
+    facts.unlogged_references = names(session, UNLOGGED_REFERENCES).await?;
+    facts.forced_row_security = names(session, FORCED_ROW_SECURITY).await?;
+    facts.unqualified_functions = names(session, UNQUALIFIED_FUNCTIONS).await?;
+    facts.generated_identity = names(session, GENERATED_IDENTITY).await?;
+    facts.refused_columns = names(session, REFUSED_COLUMNS).await?;
+    facts.replica_triggers = names(session, REPLICA_TRIGGERS).await?;
+    facts.applied_functions = names(session, APPLIED_FUNCTIONS).await?;
+    facts.code_authors = names(session, CODE_AUTHORS).await?;
+    facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
+    facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;
+    facts.event_triggers = names(session, EVENT_TRIGGERS).await?;
+    facts.collations = collations(session).await?;
+    facts.publications = names(session, PUBLICATIONS).await?;
+    facts.refusals = refusals::find(session, session.version().0).await?;
+    facts.text_search_files = names(session, TEXT_SEARCH_FILES).await?;
+    facts.subscriptions = names(session, SUBSCRIPTIONS).await?;
+    let (publications, fixes) = with_fixes(session, ALL_TABLES_PUBLICATIONS).await?;
+    facts.all_tables_publications = publications;
+    facts.cures.extend(fixes);
+    Ok(())
 }
 
 async fn collations(session: &Session) -> Result<Vec<CollationVersion>> {

@@ -29,7 +29,8 @@ const SECRET_SETTINGS: [&str; 2] = ["primary_conninfo", "ssl_passphrase_command"
 
 /// Everything that SQL can tell. A role that is not a superuser gets only a part of the settings and sessions.
 ///
-/// The databases of a standby are not inspected, because they would only repeat its primary's.
+/// The databases of a standby are not inspected, because they would only repeat its primary's. The facts for a switchover
+/// are read every few seconds while `status` is polled, so they omit what only `check` needs.
 pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> Result<ServerFacts> {
     let mut facts = basics(session).await?;
     let counters = if request.measure_writes && !facts.in_recovery {
@@ -54,7 +55,9 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
     facts.slots = query(session, SLOTS).await?.iter().map(slot).collect();
     facts.prepared = query(session, PREPARED).await?.iter().map(prepared).collect();
     facts.transactions = query(session, TRANSACTIONS).await?.iter().map(transaction).collect();
-    facts.tablespaces = query(session, TABLESPACES).await?.iter().map(tablespace).collect();
+    if !request.for_switchover {
+        facts.tablespaces = query(session, TABLESPACES).await?.iter().map(tablespace).collect();
+    }
     facts.standbys = query(session, STANDBYS).await?.iter().map(standby).collect();
     let patroni =
         |row: &Row| PatroniSession { user: row.get(0), client_addr: row.get(1), let_in: row.get(2) };
@@ -66,12 +69,12 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
         facts.upstream_host = row.get(0);
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
-    facts.databases = database::list(session).await?;
+    facts.databases = database::list(session, !request.for_switchover).await?;
     let is_superuser =
         !query(session, "SELECT WHERE current_setting('is_superuser')::boolean").await?.is_empty();
     let mut neighbors = if is_superuser { neighbors::of_server(session).await? } else { Default::default() };
     if !request.without_contents && !facts.in_recovery {
-        let inspections = facts.databases.into_iter().map(|item| with_contents(node, item));
+        let inspections = facts.databases.into_iter().map(|item| with_contents(node, item, request));
         let servers: Vec<_>;
         (facts.databases, servers) =
             futures::stream::iter(inspections).buffered(PARALLEL_DATABASES).unzip().await;
@@ -85,9 +88,13 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
     Ok(facts)
 }
 
-async fn with_contents(node: &dyn Server, mut item: DatabaseFacts) -> (DatabaseFacts, Vec<ForeignServer>) {
+async fn with_contents(
+    node: &dyn Server,
+    mut item: DatabaseFacts,
+    request: &NodeQuery,
+) -> (DatabaseFacts, Vec<ForeignServer>) {
     if item.allow_connections {
-        match database::fill(node, &mut item).await {
+        match database::fill(node, &mut item, request.for_switchover).await {
             Ok(servers) => return (item, servers),
             Err(error) => {
                 (item.connect_error, item.connect_diagnostic) = (error.to_string(), Some(error.diagnostic))
