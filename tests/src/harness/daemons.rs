@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::eventually::eventually;
 use super::failpoints::COORDINATOR;
@@ -200,6 +201,20 @@ impl Fleet {
     /// Returns the port of the health endpoints of a host's agent, if it has any.
     pub fn health_port(&self, host: &str) -> Option<u16> {
         self.agents.get(host)?.health.as_ref().map(|port| port.number)
+    }
+
+    /// Returns the status code and the body with which a host's agent answers a health check for reads.
+    pub async fn replica_health(&self, host: &str) -> Result<(u16, serde_json::Value)> {
+        let port = self.health_port(host).context("an agent without health endpoints")?;
+        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
+        stream.write_all(b"GET /replica HTTP/1.0\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        let (head, body) = response.split_once("\r\n\r\n").context("a response without a body")?;
+        Ok((
+            head.split(' ').nth(1).context("a response without a status")?.parse()?,
+            serde_json::from_str(body)?,
+        ))
     }
 
     /// Whether the coordinator, or the agent of a host, has exited unexpectedly since its last start.

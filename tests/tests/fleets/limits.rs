@@ -6,19 +6,12 @@ use pgleap_tests::harness::eventually;
 use pgleap_tests::ledger;
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{self, Side};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Waits until the check for reads on n2 has this status while the node is more than 64 MB behind.
-async fn lags_with_status(s: &Scenario, status: &str) -> Result<()> {
-    let port = s.fleet.health_port("n2").context("a port")?;
+async fn lags_with_status(s: &Scenario, status: u16) -> Result<()> {
     eventually(&format!("status {status} on n2"), TIMEOUT, async || {
-        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.write_all(b"GET /replica HTTP/1.0\r\n\r\n").await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        let (head, body) = response.split_once("\r\n\r\n").context("a body")?;
-        let lag = serde_json::from_str::<serde_json::Value>(body)?["lag_bytes"].as_u64();
-        Ok((head.split(' ').nth(1) == Some(status) && lag > Some(64 << 20)).then_some(()))
+        let (found, body) = s.fleet.replica_health("n2").await?;
+        Ok((found == status && body["lag_bytes"].as_u64() > Some(64 << 20)).then_some(()))
     })
     .await
 }
@@ -66,13 +59,13 @@ async fn apply_from_the_check_to_the_switchover() -> Result<()> {
         s.leader(Side::Old).value("postgres", "SELECT txid_current() || pg_switch_wal()::text").await?;
         s.write_more(1).await?;
     }
-    lags_with_status(&s, "200").await?;
+    lags_with_status(&s, 200).await?;
     s.fleet.file.traffic.push(("read_max_lag_bytes".into(), "'64MB'".into()));
     s.fleet.apply().await?;
-    lags_with_status(&s, "503").await?;
+    lags_with_status(&s, 503).await?;
     s.fleet.file.traffic.pop();
     s.fleet.apply().await?;
-    lags_with_status(&s, "200").await?;
+    lags_with_status(&s, 200).await?;
     s.fleet.new[1].value("postgres", "SELECT pg_wal_replay_resume()::text").await?;
 
     s.switch().await?;

@@ -40,7 +40,9 @@ pub async fn run() -> Result<()> {
     }
     primary.execute(DATABASE, "ANALYZE").await?;
     scenario.fleet.old.nodes[1].catch_up(&primary).await?;
-    scenario.load(ledger::Options::light(100.0)).await?;
+    scenario
+        .load(ledger::Options::light(f64::from(setting("PGLEAP_BENCH_RATE").unwrap_or(200)) / 2.0))
+        .await?;
     let work = async {
         upgrade(&mut scenario, rows).await?;
         observe(&scenario).await

@@ -189,7 +189,7 @@ fn kind(id: &str) -> &str {
     id.split('/').next().unwrap_or(id)
 }
 
-fn steps(status: &OperationStatus, raw: &Raw) -> Table {
+pub fn steps(status: &OperationStatus, raw: &Raw) -> Table {
     let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
     let mut order = Vec::new();
     for step in &status.steps {

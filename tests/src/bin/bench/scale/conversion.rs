@@ -9,7 +9,7 @@ use pgleap_tests::scenario::LIMIT;
 
 use super::report::{self, Figure, Target};
 use super::{number, until};
-use crate::upgrade::{convert_manually, create_fleet};
+use crate::upgrade::{convert_manually, create_fleet, steps};
 use crate::usage::Usage;
 
 const WHAT: &str = "from the slots to the first applied change, s";
@@ -31,6 +31,7 @@ async fn compare(rows: u32) -> Result<Figure> {
         fleet.new_leader().until(DATABASE, &primary.insert_mark(DATABASE).await?).await.map(drop)
     });
     let (ours, ()) = tokio::try_join!(applied, scenario.start())?;
+    let status = fleet.wait_step("replicate.enable_subscriptions", LIMIT).await?;
     scenario.fleet.passed();
     drop(scenario);
 
@@ -41,6 +42,8 @@ async fn compare(rows: u32) -> Result<Figure> {
     });
     let (manual, raw) = tokio::try_join!(since_slots(fleet, started), convert_manually(fleet))?;
     scenario.fleet.passed();
+
+    report::profile(steps(&status, &raw))?;
 
     let size = format!("{:.0} MB", bytes / 1024.0 / 1024.0);
     let tools = ["upgrade.upgrade", "upgrade.relink"].iter().filter_map(|step| raw.of(step)).sum();

@@ -3,6 +3,7 @@
 mod apply;
 mod conversion;
 mod ddl;
+mod lag;
 mod pause;
 mod report;
 mod reverse;
@@ -33,10 +34,11 @@ enum Row {
     Pause,
     Logins,
     Connections,
+    Lag,
     Ddl,
 }
 
-const ROWS: [(&str, Row); 10] = [
+const ROWS: [(&str, Row); 11] = [
     ("wal", Row::Wal),
     ("validation", Row::Validation),
     ("reverse", Row::Reverse),
@@ -46,6 +48,7 @@ const ROWS: [(&str, Row); 10] = [
     ("pause", Row::Pause),
     ("logins", Row::Logins),
     ("connections", Row::Connections),
+    ("lag", Row::Lag),
     ("ddl", Row::Ddl),
 ];
 
@@ -115,6 +118,7 @@ impl Bench {
             Row::Pause => pause::pause(self.ready(Shared::Clients).await?, sizes(n / 1000)).await,
             Row::Logins => pause::logins(self.ready(Shared::Clients).await?, sizes(n / 1000)).await,
             Row::Connections => pause::connections(self.ready(Shared::Clients).await?, connections(n)).await,
+            Row::Lag => lag::run(self.ready(Shared::Clients).await?, sizes(n / 10_000)).await,
             Row::Conversion => {
                 self.close();
                 conversion::run(sizes(n / 2)).await

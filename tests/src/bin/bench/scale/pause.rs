@@ -6,7 +6,7 @@ use pgleap_tests::scenario::Scenario;
 use pgleap_tests::stalls::Stalls;
 
 use super::report::{self, Figure, Target};
-use crate::switchovers::{Clients, Switchovers, pause_alone, switch_with_pgleap};
+use crate::switchovers::{Clients, Switchovers, parts, pause_alone, switch_with_pgleap};
 
 /// Even, so that the old cluster accepts writes afterwards.
 fn times() -> u32 {
@@ -23,6 +23,7 @@ pub async fn pause(scenario: &mut Scenario, rates: [u32; 2]) -> Result<()> {
     for rate in rates {
         let clients = Clients { rate, ..Clients::default() };
         let ours = switch(scenario, &clients).await?;
+        report::profile(parts(&ours.parts))?;
         scenario.load(clients.load()).await?;
         let pauses = pause_alone(scenario, times(), &clients).await?;
         let alone = Stalls::of(&scenario.stop_first_load().await?, &pauses);
@@ -46,6 +47,10 @@ pub async fn pause(scenario: &mut Scenario, rates: [u32; 2]) -> Result<()> {
 pub async fn logins(scenario: &mut Scenario, rates: [u32; 2]) -> Result<()> {
     for rate in rates {
         let ours = switch(scenario, &Clients { rate, logins: 4, ..Clients::default() }).await?;
+        report::profile(format_args!(
+            "in ms: longest logins {:.0?}, longest times between commits {:.0?}, reported pauses {:.0?}",
+            ours.logins.ms, ours.stalls.ms, ours.reported.ms
+        ))?;
         let waits = ours.logins.ms.iter().zip(ours.stalls.ms).map(|(login, stall)| login.max(stall));
         let worst = waits.zip(ours.reported.ms).max_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
         let (wait, pause) = worst.context("no switchover")?;

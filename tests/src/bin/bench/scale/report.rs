@@ -1,5 +1,8 @@
 //! The Markdown table. Each line is printed as soon as it is measured.
 
+use std::fmt::Display;
+use std::io::Write;
+
 use anyhow::Result;
 use pgleap_tests::benchmark::say;
 
@@ -68,6 +71,11 @@ pub fn line(
 /// For a cost that must not grow with the size. The limit allows for noise.
 pub fn growth(what: &str, smaller: Figure, larger: Figure) -> Result<()> {
     line(what, "10 N", larger, ("pgleap at N", smaller), Target::RatioAtMost(1.5))
+}
+
+/// Where the time of a figure goes. It is not part of the table.
+pub fn profile(text: impl Display) -> Result<()> {
+    Ok(writeln!(std::io::stderr(), "{text}")?)
 }
 
 pub fn failure(row: &str, error: &anyhow::Error) -> Result<()> {

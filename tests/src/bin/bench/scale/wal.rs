@@ -137,6 +137,6 @@ impl Primaries<'_> {
     }
 }
 
-async fn position(server: &Server) -> Result<f64> {
+pub async fn position(server: &Server) -> Result<f64> {
     number(server, "SELECT pg_current_wal_lsn() - '0/0'").await
 }
