@@ -13,6 +13,7 @@ mod postgres;
 mod prepared;
 #[path = "../fake/private.rs"]
 mod private;
+mod recovery;
 mod refuse;
 mod secrets;
 mod servers;

@@ -17,6 +17,7 @@ use pgleap_system::wait::Wait;
 use super::daemon::{MemberView, Role};
 use super::seed::Seed;
 use crate::pg::standby;
+use crate::pg::startup::Startup;
 
 /// Patroni is considered to have exited if its REST API is unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,6 +78,7 @@ impl Streams<'_> {
         let (mut unreachable, mut stalled) = (Wait::of(UNREACHABLE_TIMEOUT), Wait::of(PROGRESS_TIMEOUT));
         let (mut last, mut moved, mut attempts) = (String::new(), Progress::default(), 0);
         let mut known = BTreeSet::new();
+        let mut startup = Startup::default();
         loop {
             let polled = seed.observe().await;
             if polled.is_ok() {
@@ -102,7 +104,11 @@ impl Streams<'_> {
                 return Err(self.stuck(seed, "its replica creation method keeps failing"));
             }
             // Uses the bitwise operator, because every part has to be evaluated.
-            if creating | known.insert(state) | moved.observe(self.node).await {
+            if creating
+                | known.insert(state)
+                | moved.observe(self.node).await
+                | startup.has_advanced(self.node)
+            {
                 stalled.restart();
             }
             if !stalled.again().await {
@@ -126,7 +132,7 @@ impl Streams<'_> {
     }
 }
 
-/// Signs of progress in a starting server. Until the server accepts connections, only its files show any.
+/// Signs of progress in a starting server, such as WAL that arrives before it accepts connections.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
     files: [Option<SystemTime>; 2],

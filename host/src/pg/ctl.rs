@@ -6,7 +6,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_postgres::Server;
-use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
@@ -198,7 +197,7 @@ impl ProcessManager for PgCtl {
         }
         // A killed agent may have begun to start this server. It only matters that the server accepts
         // connections.
-        let connected = sql::connect_running(&self.node).await;
+        let connected = super::startup::connect(&self.node).await;
         connected.map(drop).map_err(|refused| started.err().unwrap_or(refused))
     }
 

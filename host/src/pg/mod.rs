@@ -20,6 +20,7 @@ pub mod recovery_conf;
 pub mod server_log;
 pub mod settings;
 pub mod standby;
+pub mod startup;
 
 use pgleap_postgres::LocalHost;
 use pgleap_proto::node::Node;

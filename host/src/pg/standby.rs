@@ -17,6 +17,7 @@ use super::auto_conf;
 use super::ctl::{self, ServerState};
 use super::recovery_conf;
 use super::server_log::{ServerLog, complaint};
+use super::startup::Startup;
 
 /// How long a standby may neither stream nor replay before the step fails. This is longer than
 /// wal_retrieve_retry_interval (5 s), and longer than a primary takes to accept connections after a restart.
@@ -243,6 +244,7 @@ struct Watch<'a> {
     goal: Goal,
     from: Option<Lsn>,
     last: Lsn,
+    startup: Startup,
     no_stream: Wait,
     stalled: Wait,
     permanent_error: Option<Wait>,
@@ -259,6 +261,7 @@ impl<'a> Watch<'a> {
             goal,
             from: None,
             last: Lsn::INVALID,
+            startup: Startup::default(),
             no_stream,
             stalled,
             permanent_error: None,
@@ -267,8 +270,9 @@ impl<'a> Watch<'a> {
     }
 
     fn observe(&mut self, cx: &Context, now: &Receiver, log: &ServerLog) -> Result<()> {
-        if now.replayed > self.last {
-            self.last = now.replayed;
+        let is_recovering = !now.replayed.is_valid() && self.startup.has_advanced(self.node);
+        if is_recovering || now.replayed > self.last {
+            self.last = self.last.max(now.replayed);
             self.no_stream.restart();
             self.stalled.restart();
         }
@@ -280,7 +284,11 @@ impl<'a> Watch<'a> {
         let from = *self.from.get_or_insert(now.replayed);
         let from = if from.is_valid() { from } else { now.replayed };
         self.from = Some(from);
-        let message = if now.is_streaming() { "replaying" } else { "waiting for the WAL stream" };
+        let message = match now {
+            _ if now.is_streaming() => "replaying",
+            _ if now.replayed.is_valid() => "waiting for the WAL stream",
+            _ => "waiting for a consistent state",
+        };
         cx.report.progress(now.replayed.since(from), self.goal.lsn.since(from), "bytes", message);
         let permanent_error =
             if now.is_streaming() { None } else { log.lines().iter().find_map(|l| permanent_error_hint(l)) };

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use pgleap_host::fence::memberships::{self, Memberships};
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
-use pgleap_host::pg::{control, log_target, marker, standby};
+use pgleap_host::pg::{control, log_target, marker, standby, startup};
 use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::sql;
 use pgleap_proto::node::{ControlData, Node};
@@ -70,7 +70,7 @@ impl HaltStandbyStep {
     }
 
     async fn check_running(&self, cx: &Context) -> Result<()> {
-        let session = sql::connect_running(self.node()?).await?;
+        let session = startup::connect(self.node()?).await?;
         if sql::in_recovery(&session).await? {
             Ok(())
         } else {

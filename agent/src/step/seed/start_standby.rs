@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
 use pgleap_host::pg::server_log::ServerLog;
 use pgleap_host::pg::standby::{self, Goal, Receiver};
-use pgleap_host::pg::{checksums, marker, settings};
+use pgleap_host::pg::{checksums, marker, settings, startup};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::upstream;
 use pgleap_proto::Lsn;
@@ -38,7 +38,7 @@ impl StartStandbyStep {
     }
 
     async fn session(&self) -> Result<Session> {
-        let session = sql::connect_running(self.node()?).await?;
+        let session = startup::connect(self.node()?).await?;
         if sql::in_recovery(&session).await? {
             return Ok(session);
         }

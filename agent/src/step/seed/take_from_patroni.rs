@@ -11,8 +11,7 @@ use std::path::Path;
 use async_trait::async_trait;
 use pgleap_host::patroni::{Seed, Streams};
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
-use pgleap_host::pg::marker;
-use pgleap_host::pg::standby;
+use pgleap_host::pg::{marker, standby, startup};
 use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, SeedPatroni};
 use pgleap_proto::step::{Output, TakeFromPatroni};
@@ -108,7 +107,7 @@ impl Step for TakeFromPatroniStep {
             .with_hint("Disable that service, then retry."));
         }
         if ctl::manager(node).state().await? != ServerState::Stopped {
-            let session = sql::connect_running(node).await?;
+            let session = startup::connect(node).await?;
             if !sql::in_recovery(&session).await? {
                 return Err(StepError::new(
                     Code::NoLongerStandby,

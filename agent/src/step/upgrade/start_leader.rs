@@ -11,7 +11,7 @@ use std::path::Path;
 use async_trait::async_trait;
 use pgleap_host::fence::{self, early_guard, schedulers};
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
-use pgleap_host::pg::marker;
+use pgleap_host::pg::{marker, startup};
 use pgleap_host::upgrade::marker::{Marker, Stage};
 use pgleap_host::upgrade::{durability, moved, wal_dir};
 use pgleap_postgres::sql;
@@ -89,7 +89,7 @@ impl Step for StartLeaderStep {
     async fn verify(&self, cx: &Context) -> Result<Output> {
         let node = required(&self.0.node, "node")?;
         let context = || format!("could not check the upgraded node {}", node.name);
-        let session = sql::connect_running(node).await?;
+        let session = startup::connect(node).await?;
         let row = session
             .query_one(
                 "SELECT pg_catalog.pg_is_in_recovery() AS standby,

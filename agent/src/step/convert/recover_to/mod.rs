@@ -17,6 +17,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
 use pgleap_host::pg::server_log::ServerLog;
+use pgleap_host::pg::startup::{self, Startup};
 use pgleap_host::pg::{control, history, marker, standby};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::upstream;
@@ -78,7 +79,7 @@ impl RecoverToStep {
     async fn progress(&self) -> Result<Progress> {
         let node = self.node()?;
         if ctl::manager(node).state().await? != ServerState::Stopped {
-            let session = sql::connect_running(node).await?;
+            let session = startup::connect(node).await?;
             if sql::in_recovery(&session).await? {
                 let replayed = standby::receiver(&session).await?.replayed;
                 self.check_not_past(replayed, "it has replayed WAL")?;
@@ -166,6 +167,7 @@ impl RecoverToStep {
         let mut session: Option<Session> = None;
         let (mut from, mut last) = (None, Lsn::INVALID);
         let mut stall = Wait::of(STALL_TIMEOUT);
+        let mut startup = Startup::default();
         loop {
             if manager.state().await? == ServerState::Stopped {
                 return Err(StepError::new(
@@ -177,6 +179,9 @@ impl RecoverToStep {
             }
             if session.as_ref().is_none_or(|session| session.is_closed()) {
                 session = sql::connect_any(node).await.ok();
+            }
+            if session.is_none() && startup.has_advanced(node) {
+                stall.restart();
             }
             let mut has_wal = false;
             if let Some(session) = &session
