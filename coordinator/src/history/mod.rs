@@ -1,5 +1,6 @@
 //! The samples behind the charts, in memory only. The Raft leader takes them, and the followers copy them.
 
+pub(crate) mod problems;
 mod sampler;
 
 use std::collections::{BTreeMap, HashMap};

@@ -282,7 +282,7 @@ impl Coordinator {
             let sampler = Sampler { api: api.clone(), raft: raft.clone(), leader, history };
             tokio::spawn(stop.clone().run_until_cancelled_owned(sampler.run()));
         }
-        let problems = crate::observations::record_problems(api.clone(), raft.clone());
+        let problems = crate::history::problems::record_problems(api.clone(), raft.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(problems));
         let notifier = Notifier {
             api: api.clone(),
