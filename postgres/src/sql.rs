@@ -17,11 +17,6 @@ use tokio_postgres::{Client, Config, Row, Socket, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use pgleap_system::error::{Result, StepError, WithContext};
-use pgleap_system::wait::Wait;
-
-/// How long a starting server may take until it accepts a connection. After that, the server's last refusal
-/// becomes the error.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a dropped connection may take to close properly. After that it is aborted, for example if it
 /// still waits for a result.
@@ -147,18 +142,6 @@ pub async fn connect_any(node: &Node) -> Result<Session> {
     match connect(node, "postgres").await {
         Ok(session) => Ok(session),
         Err(error) => connect(node, "template1").await.map_err(|_| error),
-    }
-}
-
-/// As [`connect_any`], for a server whose postmaster runs but may not accept connections yet. An agent that
-/// was killed while it started a server leaves it in this state. Retries for a minute.
-pub async fn connect_running(node: &Node) -> Result<Session> {
-    let wait = Wait::of(STARTUP_TIMEOUT);
-    loop {
-        match connect_any(node).await {
-            Err(_) if wait.again().await => {}
-            other => return other,
-        }
     }
 }
 

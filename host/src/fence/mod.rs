@@ -44,6 +44,7 @@ pub use schedulers::Scheduler;
 use crate::pg::ctl::{self, ServerState};
 use crate::pg::hba::{self, AllowedClients, Rewind};
 use crate::pg::settings::configured;
+use crate::pg::startup;
 use crate::state::records;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_system::config::AgentConfig;
@@ -371,7 +372,7 @@ pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
     if ctl::state(node).await? == ServerState::Stopped {
         return file.restore();
     }
-    let session = sql::connect_running(node).await?;
+    let session = startup::connect(node).await?;
     read_only::open(&session, operation).await?;
     let notes = file.restore()?;
     apply::reload(&session).await?;
@@ -391,13 +392,13 @@ pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
 
 /// Closes the databases of a running server whose file is fenced already, after its first start.
 pub async fn close_databases(node: &Node, operation: &str) -> Result<()> {
-    read_only::close(&sql::connect_running(node).await?, operation, &Rewind::default()).await
+    read_only::close(&startup::connect(node).await?, operation, &Rewind::default()).await
 }
 
 /// Opens the databases of a running node whose file lets clients in. They are still closed if the server was
 /// stopped when its fence was lifted, or if a standby was promoted before it had replayed the opening.
 pub async fn open_databases(node: &Node, operation: &str) -> Result<()> {
-    let session = sql::connect_running(node).await?;
+    let session = startup::connect(node).await?;
     if hba_file_of(&session).await?.content()? == Content::Open {
         read_only::open(&session, operation).await?;
     }

@@ -17,7 +17,7 @@ use super::auto_conf;
 use super::ctl::{self, ServerState};
 use super::recovery_conf;
 use super::server_log::{ServerLog, complaint};
-use super::startup::Startup;
+use super::startup::{self, Startup};
 
 /// How long a standby may neither stream nor replay before the step fails. This is longer than
 /// wal_retrieve_retry_interval (5 s), and longer than a primary takes to accept connections after a restart.
@@ -223,7 +223,7 @@ pub async fn wait_for(
                 .with_evidence(evidence));
         }
         if session.as_ref().is_none_or(|session| session.is_closed()) {
-            session = sql::connect_any(node).await.ok();
+            session = startup::try_connect(node).await;
         }
         let now = match &session {
             Some(session) => receiver(session).await.unwrap_or_default(),

@@ -3,14 +3,18 @@
 
 use std::collections::HashSet;
 use std::path::Path;
+use std::time::Duration;
 
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_system::error::Result;
 use pgleap_system::processes;
+use pgleap_system::wait::Wait;
 
 /// The line of `postmaster.pid` with the server's status (pidfile.h, `LOCK_FILE_LINE_PM_STATUS`).
 const STATUS_LINE: usize = 7;
+/// How long [`connect`] waits without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the startup process of one server has been seen working on.
 #[derive(Debug, Default)]
@@ -30,10 +34,7 @@ impl Startup {
 /// The title of the startup process and its open files. `update_process_title` may be off, and no WAL file is open
 /// while `restore_command` runs.
 fn activity(node: &Node) -> Option<Vec<String>> {
-    let text = std::fs::read_to_string(Path::new(&node.data_dir).join("postmaster.pid")).ok()?;
-    // With hot_standby = off, it is "standby", and no progress would end the wait.
-    text.lines().nth(STATUS_LINE).filter(|status| status.trim() == "starting")?;
-    let children = processes::children(text.lines().next()?.parse().ok()?).ok()?;
+    let children = processes::children(starting_postmaster(node)?).ok()?;
     let process = children.iter().find(|child| child.title().split(' ').any(|word| word == "startup"))?;
     let descriptors = std::fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
     let files = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok());
@@ -41,14 +42,31 @@ fn activity(node: &Node) -> Option<Vec<String>> {
     Some(files.chain([process.title()]).collect())
 }
 
-/// As [`sql::connect_running`], but waits for as long as the recovery advances.
+fn starting_postmaster(node: &Node) -> Option<i32> {
+    let text = std::fs::read_to_string(Path::new(&node.data_dir).join("postmaster.pid")).ok()?;
+    // With hot_standby = off, it is "standby", and no progress would end the wait.
+    text.lines().nth(STATUS_LINE).filter(|status| status.trim() == "starting")?;
+    text.lines().next()?.parse().ok()
+}
+
+/// Does not try while the server is starting. It would log each attempt for hours, and so bury the cause of a failure.
+pub async fn try_connect(node: &Node) -> Option<Session> {
+    if starting_postmaster(node).is_some() { None } else { sql::connect_any(node).await.ok() }
+}
+
+/// As [`sql::connect_any`], for a server whose postmaster runs but may not accept connections yet. An agent that was
+/// killed while it started a server leaves it in this state. Waits for as long as the recovery advances.
 pub async fn connect(node: &Node) -> Result<Session> {
-    let mut startup = Startup::default();
-    startup.has_advanced(node);
+    let (mut startup, mut wait) = (Startup::default(), Wait::of(STALL_TIMEOUT));
     loop {
-        match sql::connect_running(node).await {
-            Err(_) if startup.has_advanced(node) => {}
-            other => return other,
+        if let Some(session) = try_connect(node).await {
+            return Ok(session);
+        }
+        if startup.has_advanced(node) {
+            wait.restart();
+        }
+        if !wait.again().await {
+            return sql::connect_any(node).await;
         }
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::units::count;
-use pgleap_host::pg::control;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
+use pgleap_host::pg::{control, startup};
 use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{ControlData, Node};
@@ -115,7 +115,7 @@ impl Step for StopLeaderStep {
                 .log("pgleap", format!("node {} has crashed; starting it for a clean shutdown", node.name));
             server.start(&[]).await?;
         }
-        let session = sql::connect_running(node).await?;
+        let session = startup::connect(node).await?;
         let context = || format!("could not prepare node {} for shutdown", node.name);
         let row =
             session.query_one("SELECT pg_catalog.pg_is_in_recovery()", &[]).await.with_context(context)?;

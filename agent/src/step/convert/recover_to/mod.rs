@@ -178,7 +178,7 @@ impl RecoverToStep {
                 .with_evidence(log.evidence(20)));
             }
             if session.as_ref().is_none_or(|session| session.is_closed()) {
-                session = sql::connect_any(node).await.ok();
+                session = startup::try_connect(node).await;
             }
             if session.is_none() && startup.has_advanced(node) {
                 stall.restart();
