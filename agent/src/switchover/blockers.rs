@@ -17,14 +17,16 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     // The pause follows immediately, and a dedicated session would exit during it.
     let session = lease::lease_any(&node).await?;
     // A server process that the pooler uses without a transaction is between two statements of a session
-    // pool. Its age is the time since its last change of state.
+    // pool. Its age is the time since its last change of state. The subscriber's agent can take minutes to advance
+    // a trailing slot after a long transaction, and the fence may interrupt that.
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \
                greatest(0, extract(epoch \
                  FROM clock_timestamp() - coalesce(xact_start, state_change, backend_start)) * 1000)::bigint, \
                coalesce(state, ''), coalesce(left(query, $2::int), ''), \
                xact_start IS NOT NULL AND clock_timestamp() - xact_start > $3::bigint * interval '1 millisecond' \
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
-               AND NOT (application_name = 'pgleap' AND client_addr IS NULL) \
+               AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR EXISTS (SELECT \
+                 FROM pg_replication_slots WHERE active_pid = pid AND starts_with(slot_name::text, 'pgleap_')))) \
                AND (pid = ANY ($1::int[]) OR ($4 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \
                     AND application_name NOT IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) \
                ORDER BY coalesce(xact_start, state_change), pid";

@@ -176,6 +176,16 @@ fn pause_terminates_only_blocking_transactions_over_the_age_limit() {
         eventually("it is ended", async || holder.query_one("SELECT 1", &[]).await.is_err()).await;
         // Equally old, but not blocking the pause.
         bystander.batch_execute("COMMIT").await.unwrap();
+
+        // An agent that reads one of pgleap's slots delays nothing. The name alone is no proof of that.
+        pair.old.sql("postgres", "ALTER ROLE client REPLICATION");
+        bystander.batch_execute("SET application_name = pgleap; BEGIN").await.unwrap();
+        let is_listed =
+            async || pair.blockers(&[], 0).await.unwrap().blockers.iter().any(|one| one.pid == pids[1]);
+        assert!(is_listed().await);
+        let slot = "SELECT pg_create_physical_replication_slot('pgleap_read', temporary => true)";
+        bystander.batch_execute(slot).await.unwrap();
+        assert!(!is_listed().await);
     });
 }
 
