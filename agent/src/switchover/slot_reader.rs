@@ -2,7 +2,6 @@
 //! call, whereas a WAL sender reads each byte once. The reader ends at a transaction that may be a local write.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,6 +35,8 @@ const CONTINUE_BYTES: u64 = 256 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A reader that needs longer than this for a round is [bypassed](bypass), if possible.
 const SLOW_ROUND: Duration = Duration::from_secs(2);
+/// Decoding so little in that time is not what makes a reader slow.
+const FEW_CHANGES_BYTES: usize = 1 << 20;
 /// How long one switchover attempt waits for a slot. The reading continues afterwards.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(25);
 /// A WAL sender that has not noticed the end of its connection by then is terminated.
@@ -88,11 +89,26 @@ struct Origins {
     are_filtered: bool,
 }
 
+/// How far a reader has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Progress {
+    sent: Lsn,
+    /// The size of all changes that it has received.
+    bytes: usize,
+}
+
+impl Progress {
+    /// Whether the reader has mostly passed the WAL of other databases. A bypass would only read that more often.
+    fn has_skimmed_since(self, earlier: Progress) -> bool {
+        self.sent > earlier.sent && self.bytes - earlier.bytes < FEW_CHANGES_BYTES
+    }
+}
+
 struct Reader {
     origins: Origins,
     /// It confirms nothing after this position.
     limit: watch::Sender<Lsn>,
-    has_progressed: Arc<AtomicBool>,
+    progress: watch::Receiver<Progress>,
     /// Returns the end of the suspect transaction.
     task: AbortOnDropHandle<Result<Lsn>>,
 }
@@ -160,16 +176,22 @@ impl IdleSlot {
         let mut wait = Wait::of(STALL_TIMEOUT);
         let may_bypass =
             may_bypass && bypass::is_worthwhile(database.session.version(), position.since(slot.restart));
-        let mut slow_at = may_bypass.then(|| Instant::now() + SLOW_ROUND);
+        let mut progress = *reader.progress.borrow();
+        let mut slow_at = may_bypass.then(|| (Instant::now() + SLOW_ROUND, progress));
         while !reader.task.is_finished() && self.bypass.is_none() {
             let confirmed = slots::find(view, database).await?.confirmed;
             if confirmed >= position {
                 return Ok(Followed::Reached);
             }
-            if slow_at.take_if(|at| Instant::now() >= *at).is_some() {
-                self.bypass = Bypass::begin(view, database, position).await;
+            let previous = std::mem::replace(&mut progress, *reader.progress.borrow());
+            if let Some((_, earlier)) = slow_at.take_if(|(at, _)| Instant::now() >= *at) {
+                if progress.has_skimmed_since(earlier) {
+                    slow_at = Some((Instant::now() + SLOW_ROUND, progress));
+                } else {
+                    self.bypass = Bypass::begin(view, database, position).await;
+                }
             }
-            if reader.has_progressed.swap(false, Ordering::Relaxed) {
+            if progress != previous {
                 wait.restart();
             } else if wait.is_over() {
                 let message = format!("replication slot \"{}\" is stuck at {confirmed}", slot.name);
@@ -247,15 +269,9 @@ impl Reader {
         let confirmed = slots::find(view, database).await?.confirmed;
         let screen = Screen::new(&view.cluster.tag, &origins.subscriptions);
         let limit = watch::Sender::new(confirmed);
-        let has_progressed = Arc::<AtomicBool>::default();
-        let task = tokio::spawn(read(
-            Connection(wire),
-            screen,
-            confirmed,
-            limit.subscribe(),
-            has_progressed.clone(),
-        ));
-        Ok(Reader { origins, limit, has_progressed, task: AbortOnDropHandle::new(task) })
+        let (report, progress) = watch::channel(Progress::default());
+        let task = tokio::spawn(read(Connection(wire), screen, confirmed, limit.subscribe(), report));
+        Ok(Reader { origins, limit, progress, task: AbortOnDropHandle::new(task) })
     }
 }
 
@@ -273,20 +289,19 @@ async fn read(
     mut screen: Screen,
     mut confirmed: Lsn,
     mut limit: watch::Receiver<Lsn>,
-    has_progressed: Arc<AtomicBool>,
+    progress: watch::Sender<Progress>,
 ) -> Result<Lsn> {
     let context = || "could not decode";
     let wire = &mut connection.0;
-    let mut sent = Lsn::INVALID;
+    let Progress { mut sent, mut bytes } = *progress.borrow();
     let mut ticks = interval(STATUS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let before = sent;
-        let mut has_data = false;
+        let before = bytes;
         let mut must_reply = false;
         let events = wire.events(|event| match event {
             Event::Data(message) => {
-                has_data = true;
+                bytes += message.len();
                 screen.take(message).map_err(std::io::Error::other)
             }
             Event::Keepalive { position, wants_reply } => {
@@ -304,7 +319,7 @@ async fn read(
         if let Some(suspect) = screen.suspect {
             return Ok(suspect);
         }
-        has_progressed.fetch_or(has_data || sent != before, Ordering::Relaxed);
+        progress.send_replace(Progress { sent, bytes });
         let limit = *limit.borrow();
         let next = screen.clean.min(limit);
         if next > confirmed && (is_due || next == limit) {
@@ -312,7 +327,7 @@ async fn read(
             wire.report(sent, Some(confirmed), is_due).await.with_context(context)?;
         } else if is_due || must_reply {
             wire.report(sent, None, is_due).await.with_context(context)?;
-        } else if !has_data {
+        } else if bytes == before {
             // The server sends a keepalive for each flush.
             sleep(POLL_INTERVAL).await;
         }
