@@ -1,7 +1,8 @@
 //! Facts about the binaries of one bin directory: which exist, their version, and their extensions and
 //! libraries.
 
-use std::path::Path;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess};
 use pgleap_host::pg;
@@ -55,7 +56,9 @@ pub(super) async fn facts(node: &Node) -> BinariesFacts {
         let mut lines = printed.stdout.lines();
         let share = lines.next().unwrap_or_default();
         facts.extensions_available = stems(&Path::new(share).join("extension"), "control");
-        let versions = facts.extensions_available.iter().map(|name| versions(Path::new(share), name));
+        let mut scripts = Scripts::new();
+        let versions =
+            facts.extensions_available.iter().map(|name| versions(Path::new(share), name, &mut scripts));
         facts.extension_versions = versions.collect();
         facts.text_search_files = entries(&Path::new(share).join("tsearch_data"));
         facts.libraries_available = stems(Path::new(lines.next().unwrap_or_default()), "so");
@@ -82,8 +85,11 @@ fn icu_version(program: &[u8]) -> Option<String> {
     (!version.is_empty()).then_some(version)
 }
 
+/// The scripts in each directory that has been listed. Most extensions share one, which can hold thousands.
+type Scripts = HashMap<PathBuf, Vec<String>>;
+
 /// The versions of an extension, by its control file and the names of its scripts.
-fn versions(share: &Path, name: &str) -> ExtensionVersions {
+fn versions(share: &Path, name: &str, scripts: &mut Scripts) -> ExtensionVersions {
     let control = std::fs::read_to_string(share.join("extension").join(name).with_extension("control"));
     let control = control.unwrap_or_default();
     let setting = |key: &str| {
@@ -95,7 +101,7 @@ fn versions(share: &Path, name: &str) -> ExtensionVersions {
     // Relative to the directory of shared files, or absolute.
     let directory = Some(setting("directory")).filter(|directory| !directory.is_empty());
     let directory = share.join(directory.as_deref().unwrap_or("extension"));
-    let scripts = stems(&directory, "sql");
+    let scripts = scripts.entry(directory).or_insert_with_key(|directory| stems(directory, "sql"));
     let own = scripts.iter().filter_map(|script| script.strip_prefix(name)?.strip_prefix("--"));
     ExtensionVersions {
         name: name.to_owned(),
@@ -125,7 +131,7 @@ fn stems(directory: &Path, extension: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Node, facts, icu_version, version_num, versions};
+    use super::{Node, Scripts, facts, icu_version, version_num, versions};
 
     #[tokio::test]
     async fn reports_a_missing_pg_waldump() {
@@ -156,12 +162,13 @@ mod tests {
             |name: &str, text: &str| std::fs::write(share.path().join("extension").join(name), text).unwrap();
         control("a.control", "comment = 'x'\n  default_version='1.1' # of this release\n");
         control("b.control", "directory = 'contrib'\ndefault_version = '3'\n");
-        let a = versions(share.path(), "a");
+        let mut scripts = Scripts::new();
+        let a = versions(share.path(), "a", &mut scripts);
         assert_eq!(
             (a.default_version.as_str(), a.scripts),
             ("1.1", vec!["1.0".to_owned(), "1.0--1.1".to_owned()])
         );
-        assert_eq!(versions(share.path(), "b").scripts, ["3"]);
+        assert_eq!(versions(share.path(), "b", &mut scripts).scripts, ["3"]);
     }
 
     #[test]

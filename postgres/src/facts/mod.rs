@@ -55,7 +55,9 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
     facts.slots = query(session, SLOTS).await?.iter().map(slot).collect();
     facts.prepared = query(session, PREPARED).await?.iter().map(prepared).collect();
     facts.transactions = query(session, TRANSACTIONS).await?.iter().map(transaction).collect();
-    if !request.for_switchover {
+    // Sizes take a system call for each file.
+    let with_sizes = !request.for_switchover && !request.without_contents;
+    if with_sizes {
         facts.tablespaces = query(session, TABLESPACES).await?.iter().map(tablespace).collect();
     }
     facts.standbys = query(session, STANDBYS).await?.iter().map(standby).collect();
@@ -69,7 +71,7 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
         facts.upstream_host = row.get(0);
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
-    facts.databases = database::list(session, !request.for_switchover).await?;
+    facts.databases = database::list(session, with_sizes).await?;
     let is_superuser =
         !query(session, "SELECT WHERE current_setting('is_superuser')::boolean").await?.is_empty();
     let mut neighbors = if is_superuser { neighbors::of_server(session).await? } else { Default::default() };

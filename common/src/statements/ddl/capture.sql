@@ -7,10 +7,12 @@
 -- Runs as the statement's role, immediately before the triggers that run as superuser and could not see that role. So
 -- no user's code can change these parameters in between. The caller's search_path is in effect.
 CREATE FUNCTION {schema}.note_caller() RETURNS event_trigger LANGUAGE plpgsql AS $$
+DECLARE ignored pg_catalog.text;
 BEGIN
-  PERFORM pg_catalog.set_config('pgleap.role', current_user::pg_catalog.text, true),
-    pg_catalog.set_config('pgleap.caller_settings',
-      pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object({replayed_settings}))::pg_catalog.text, true);
+  -- Every temporary table pays for this. Unlike PERFORM, an assignment does not start the executor.
+  ignored := pg_catalog.set_config('pgleap.role', current_user::pg_catalog.text, true);
+  ignored := pg_catalog.set_config('pgleap.caller_settings',
+    pg_catalog.json_build_object({replayed_settings})::pg_catalog.text, true);
 END $$;
 
 -- In replica mode, which restores often use, the row would be replayed on the publisher itself.
@@ -211,7 +213,7 @@ CREATE FUNCTION {schema}.after_ddl()
 RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
 DECLARE
   role name := current_setting('pgleap.role');
-  settings jsonb := current_setting('pgleap.caller_settings');
+  settings jsonb;
   is_replay boolean;
   is_temporary boolean := false;
   dropped jsonb;
@@ -237,6 +239,7 @@ BEGIN
   IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;
   END IF;
+  settings := jsonb_strip_nulls(current_setting('pgleap.caller_settings')::jsonb);
   is_replay := {schema}.is_replay();
   dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
   rewrites := {schema}.take('rewritten ' || {schema}.frame(context), '{}');
@@ -269,7 +272,7 @@ CREATE FUNCTION {schema}.before_ddl()
 RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
 DECLARE
   role name := current_setting('pgleap.role');
-  settings jsonb := current_setting('pgleap.caller_settings');
+  settings jsonb := jsonb_strip_nulls(current_setting('pgleap.caller_settings')::jsonb);
   context text;
   source jsonb;
 BEGIN

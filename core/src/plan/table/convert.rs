@@ -140,7 +140,7 @@ pub(super) static ROWS: &[Row] = &[
         title: "Start {node} as a standby of the promoted {leader}",
         undo: Some("stops the standby"),
         waits_for: Some("{node} to follow {leader} to its new timeline"),
-        after: &[OfLeader(Convert, "clean_promoted"), Same(Seed, "start_standby")],
+        after: &[OfLeader(Convert, "recover_to"), Same(Seed, "start_standby")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
         action: Builder::New(action::start_seed),
