@@ -282,6 +282,7 @@ async fn validation_compares_only_what_was_asked_for() {
     assert_eq!(interrupted.scope().tables, ["large"]);
 
     let sample = compare(begin(&["large"], 10)).await.unwrap();
+    assert!(sample.notes[0].contains("sample of 10%"), "{sample:#?}");
     // 303 chunks, of which one in ten is compared.
     let most = CHUNK_ROWS * 90;
     assert!(sample.differing.is_empty() && (1..most).contains(&sample.rows), "{sample:#?}");

@@ -94,7 +94,10 @@ audited! {
     SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     pgleap_proto::fleet::DdlRequest: |_| "ddl", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.action(), r.id).to_lowercase();
-    ThrottleRequest: |_| "throttle", |r: &Self| r.name.clone(), |r: &Self| format!("{} bytes/s", r.bytes_per_second);
+    ThrottleRequest: |_| "throttle", |r: &Self| r.name.clone(), |r: &Self| match r.bytes_per_second {
+        0 => "off".to_owned(),
+        rate => format!("{rate} bytes/s"),
+    };
     CancelRequest: |_| "cancel", |r: &Self| r.name.clone(), @request_id;
     RetryRequest: |_| "retry", |r: &Self| r.name.clone(), @request_id;
     ConvertRequest: |_| "convert", |r: &Self| r.name.clone(), |r: &Self| r.node.clone(), @request_id;

@@ -213,7 +213,7 @@ impl Api {
                 },
                 Ok(Some(None)) => continue,
                 Ok(None) => return failed(no_result().with_hint("Run the command again.")),
-                Err(status) => return failed(status_diagnostic(&status)),
+                Err(status) => return failed(broken_off(&request, &status)),
             };
             out.send(Ok(event(kind))).await.ok()?;
         }
@@ -222,6 +222,19 @@ impl Api {
 
 fn event(kind: validate_event::Kind) -> ValidateEvent {
     ValidateEvent { kind: Some(kind) }
+}
+
+/// The error of a stream that has ended early. Without a diagnostic, the agent itself is gone.
+fn broken_off(request: &CompareRequest, status: &Status) -> Diagnostic {
+    if Diagnostic::from_status(status).is_some() || !matches!(request.what, Some(What::Rows(_))) {
+        return status_diagnostic(status);
+    }
+    Diagnostic::new(Code::ValidationInterrupted, "the comparison was interrupted")
+        .with_detail(format!("The connection to the agent was lost: {}.", status.message()))
+        .with_hint(format!(
+            "When the agent is running, run \"pgleap validate {} --resume\".",
+            request.operation
+        ))
 }
 
 fn no_result() -> Diagnostic {
@@ -339,4 +352,24 @@ fn indexes(operation: &Operation, topology: &TrafficTopology, request: &Validate
         accepted: Vec::new(),
     };
     Call { at: topology.new.clone(), request }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn validation_whose_agent_dies_can_be_resumed() {
+        let request =
+            |what| CompareRequest { operation: "shop-1".into(), what: Some(what), accepted: Vec::new() };
+        let lost = Status::unknown("h2 protocol error");
+        let error = broken_off(&request(What::Rows(Validate::default())), &lost);
+        assert!(
+            error.is(Code::ValidationInterrupted) && error.hint.contains("validate shop-1 --resume"),
+            "{error}"
+        );
+        assert!(
+            !broken_off(&request(What::Resync(Validate::default())), &lost).is(Code::ValidationInterrupted)
+        );
+    }
 }

@@ -89,7 +89,14 @@ impl Comparison {
     }
 
     async fn compare(&self, report: Reporter) -> Result<ValidatedOutput> {
-        let tally = Arc::new(Tally::new(report));
+        let tally = Arc::new(Tally::new(report, self.subscriber.throttle.clone()));
+        let scope = self.progress.scope();
+        if !scope.is_without_sample() {
+            tally.note(format!(
+                "this is a sample of {}% of each large table with a key; other tables are read whole",
+                scope.sample_percent
+            ));
+        }
         let (tables, rows) = self.progress.compared();
         tally.earlier(tables, rows);
         for database in &self.databases {

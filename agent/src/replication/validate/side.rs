@@ -130,6 +130,13 @@ pub struct Throttle {
     pub node: String,
 }
 
+impl Throttle {
+    /// Bytes a second; 0 for no limit.
+    pub fn rate(&self) -> Result<u64> {
+        Ok(records::load(&self.state_dir, &self.operation, &self.node)?.map_or(0, |MaxRate(rate)| rate))
+    }
+}
+
 struct Limits {
     rows: RateLimit,
     bytes: RateLimit,
@@ -228,9 +235,8 @@ impl Side {
     /// Waits for as long as the limits require, and completes the request.
     async fn admit(&self, request: HashRowsRequest) -> Result<HashRowsRequest> {
         loop {
-            if let Some(Throttle { state_dir, operation, node }) = &self.throttle
-                && let Some(MaxRate(rate)) = records::load(state_dir, operation, node)?
-            {
+            if let Some(throttle) = &self.throttle {
+                let rate = throttle.rate()?;
                 self.limited(|limit, _| limit.bytes.set(rate));
             }
             let wait = self.limited(|limit, now| limit.rows.wait(now).max(limit.bytes.wait(now)));

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
 use pgleap_system::report::Reporter;
+
+use super::side::Throttle;
 use tokio::time::Instant;
 
 /// Time between two progress events.
@@ -17,6 +19,7 @@ const MAX_EXAMPLES: usize = 10;
 /// The counts, shared by all parts of a comparison.
 pub struct Tally {
     report: Reporter,
+    throttle: Option<Throttle>,
     /// Estimated rows of all tables of the databases listed so far.
     expected: AtomicU64,
     tables: AtomicU64,
@@ -37,9 +40,10 @@ struct Findings {
 
 impl Tally {
     /// A tally with all counts at zero.
-    pub fn new(report: Reporter) -> Tally {
+    pub fn new(report: Reporter, throttle: Option<Throttle>) -> Tally {
         Tally {
             report,
+            throttle,
             expected: AtomicU64::default(),
             tables: AtomicU64::default(),
             tables_expected: AtomicU64::default(),
@@ -186,6 +190,9 @@ impl Tally {
                 "; {}",
                 pgleap_common::units::count(differing, "table differs", "tables differ")
             ));
+        }
+        if let Some(Ok(rate @ 1..)) = self.throttle.as_ref().map(Throttle::rate) {
+            message.push_str(&format!("; throttled to {}/s", pgleap_common::units::bytes(rate)));
         }
         // The estimate may be too low. The progress never exceeds the expected number.
         let expected = self.expected.load(Relaxed).max(rows);

@@ -98,7 +98,7 @@ fn summary(
         seconds(estimate.seed),
         seconds(estimate.standstill),
         seconds(estimate.catch_up),
-        seconds(estimate.validation),
+        if estimate.validation > 0.0 { seconds(estimate.validation) } else { "turned off".to_owned() },
         bytes(during(estimate.standstill, rate.wal_bytes_per_second)),
         xids(estimate.standstill)
     );
