@@ -27,6 +27,9 @@ pub fn amount(done: u64, total: u64, unit: &str) -> String {
     }
 }
 
+/// Half of the default `autovacuum_freeze_max_age`.
+const NOTABLE_XID_AGE: u32 = 100_000_000;
+
 /// How much WAL the slots retain, and when the disk will be full.
 pub fn kept_wal(wal: &WalStatus) -> String {
     let kept = wal.kept.clone().unwrap_or_default();
@@ -38,6 +41,12 @@ pub fn kept_wal(wal: &WalStatus) -> String {
     let mut text = format!("{what}: {}, {free} free", bytes(kept.bytes));
     if let Some(seconds) = kept.full_in_seconds.filter(|seconds| *seconds < FORECAST_HORIZON) {
         text.push_str(&format!(", full in {} at this rate", self::seconds(seconds as f64)));
+    }
+    if kept.vacuum_held_transactions >= NOTABLE_XID_AGE {
+        text.push_str(&format!(
+            "; slot age {} million transactions",
+            kept.vacuum_held_transactions / 1_000_000
+        ));
     }
     text
 }

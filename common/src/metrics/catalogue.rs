@@ -139,6 +139,11 @@ pub const COORDINATOR: &[Metric] = &[
     ("pgleap_comparison_differing_tables", "cluster", "Tables that differed in the last comparison"),
     ("pgleap_wal_observation_age_seconds", "cluster, node", "Time since the WAL figures were known"),
     ("pgleap_wal_kept_bytes", "cluster, node", "WAL retained on the node by the operation's slots"),
+    (
+        "pgleap_slot_age_transactions",
+        "cluster, node",
+        "Transactions for which these slots have held back vacuum",
+    ),
     ("pgleap_wal_disk_free_bytes", "cluster, node", "Free space on the WAL file system"),
     ("pgleap_wal_disk_size_bytes", "cluster, node", "Size of the WAL file system"),
     (

@@ -105,6 +105,7 @@ fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     {
         let labels = [cluster, ("node", kept.node.as_str())];
         page.set("pgleap_wal_kept_bytes", &labels, kept.bytes as f64);
+        page.set("pgleap_slot_age_transactions", &labels, f64::from(kept.vacuum_held_transactions));
         page.set("pgleap_wal_disk_free_bytes", &labels, kept.free_bytes as f64);
         page.set("pgleap_wal_disk_size_bytes", &labels, kept.size_bytes as f64);
         if let Some(seconds) = kept.full_in_seconds {
@@ -167,7 +168,8 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
             page.set("pgleap_balancer_is_fine", &labels, flag(balancer.reason.is_empty()));
         }
     }
-    if let Some(last) = traffic.comparisons.first() {
+    // A validation that was turned off leaves a result without tables.
+    if let Some(last) = traffic.comparisons.iter().find(|one| one.tables > 0) {
         page.set("pgleap_comparison_age_seconds", &[cluster], last.seconds_ago as f64);
         page.set("pgleap_comparison_differing_tables", &[cluster], last.differing as f64);
     }
@@ -189,7 +191,7 @@ mod tests {
         WalStatus,
     };
     use pgleap_proto::raft::MemberStatus;
-    use pgleap_proto::traffic::{KeptWal, Timing};
+    use pgleap_proto::traffic::{Comparison, KeptWal, Timing};
 
     use super::*;
 
@@ -219,10 +221,16 @@ mod tests {
                 ..LastSwitchover::default()
             }),
             nodes: vec![node("n1", 4096), node("n2", -1)],
+            comparisons: vec![Comparison::default()],
             ..TrafficStatus::default()
         };
-        let kept =
-            KeptWal { node: "o1".into(), bytes: 1 << 20, full_in_seconds: Some(3600), ..KeptWal::default() };
+        let kept = KeptWal {
+            node: "o1".into(),
+            bytes: 1 << 20,
+            full_in_seconds: Some(3600),
+            vacuum_held_transactions: 7,
+            ..KeptWal::default()
+        };
         let operation = OperationStatus {
             operation: "led\"ger-1".into(),
             cluster: "led\"ger".into(),
@@ -267,6 +275,7 @@ mod tests {
             "pgleap_switchover_last_part_seconds{cluster=\"led\\\"ger\",part=\"settle.mark\"} 0.0025",
             "pgleap_node_lag_seconds{cluster=\"led\\\"ger\",node=\"n1\",side=\"new\",scope=\"ledger18\"} 4.096",
             "pgleap_wal_disk_full_seconds{cluster=\"led\\\"ger\",node=\"o1\"} 3600.0",
+            "pgleap_slot_age_transactions{cluster=\"led\\\"ger\",node=\"o1\"} 7.0",
         ] {
             assert!(text.lines().any(|one| one == line), "{line} is not in\n{text}");
         }
@@ -274,6 +283,7 @@ mod tests {
             !text.contains("pgleap_node_lag_bytes{cluster=\"led\\\"ger\",node=\"n2\""),
             "unknown is absent"
         );
+        assert!(!text.contains("pgleap_comparison_age_seconds{"), "no table was compared");
     }
 
     #[test]
