@@ -1,8 +1,8 @@
 //! Adds the disk usage of the operation's replication slots to the status.
 
-use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{OperationStatus, WalStatus};
 use pgleap_proto::traffic::KeptWal;
+use pgleap_proto::{Code, Diagnostic};
 
 use crate::driver::TrafficNow;
 use pgleap_core::state::{Operation, Status as Lifecycle};
@@ -34,6 +34,9 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         && matches!(operation.status, Lifecycle::Stopped(_))
     {
         status.next = next(cluster, writer, released);
+        // Their hints promise that replication resumes.
+        let consequences = [Code::ApplyFailed, Code::ReplicationGap].map(|code| code.to_string());
+        status.problems.retain(|problem| !consequences.contains(&problem.code));
     }
     status.problems.extend(found);
     status.wal = Some(WalStatus {
