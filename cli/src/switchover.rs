@@ -145,7 +145,7 @@ impl Switchover {
 
 /// Waits for the end of the switchover and prints each attempt.
 async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result<LastSwitchover, Failure> {
-    let (mut shown, mut check) = (String::new(), None);
+    let (mut shown, mut check) = (None, None);
     let mut poller = watch::Poller::new(connection);
     loop {
         let status = poller.operation(out, operation).await?;
@@ -159,10 +159,11 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
         match (traffic.switchover, traffic.last) {
             (Some(current), _) => {
                 let text = progress(&current);
-                if text != shown && !out.json {
+                let state = Some((current.tries, without_figures(&text)));
+                if state != shown && !out.json {
                     out.notice(&text);
                 }
-                shown = text;
+                shown = state;
             }
             (None, Some(last))
                 if last.decided
@@ -198,6 +199,11 @@ pub(super) fn stage(switchover: &SwitchoverStatus) -> &str {
         Some(SwitchoverStage::Undoing) => "aborting",
         _ => &switchover.stage,
     }
+}
+
+/// The age of a transaction changes with every poll, and is no news.
+fn without_figures(text: &str) -> String {
+    text.replace(|c: char| c.is_ascii_digit(), "")
 }
 
 fn progress(current: &SwitchoverStatus) -> String {
