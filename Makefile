@@ -44,6 +44,9 @@ setup-compiler:
 setup-servers:
 	tests/setup/servers.sh 15 18
 
+setup-oldest-major:
+	tests/setup/servers.sh 11
+
 setup-newest-major:
 	tests/setup/servers.sh 19
 
@@ -121,7 +124,7 @@ $(GROUPS:%=test-%): test-%: build-tests
 	tests/nextest.sh $* $(TEST)
 
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
-test-agent: setup-newest-major
+test-agent: setup-oldest-major setup-newest-major
 test-upgrades: setup-metrics
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
@@ -196,5 +199,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-newest-major setup-metrics
+.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics
 .PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
