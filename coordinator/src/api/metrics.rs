@@ -169,7 +169,7 @@ fn add_traffic(page: &mut Page, cluster: (&str, &str), traffic: &TrafficStatus) 
         }
     }
     // A validation that was turned off leaves a result without tables.
-    if let Some(last) = traffic.comparisons.iter().find(|one| one.tables > 0) {
+    if let Some(last) = traffic.comparisons.iter().find(|one| one.tables > 0 || one.differing > 0) {
         page.set("pgleap_comparison_age_seconds", &[cluster], last.seconds_ago as f64);
         page.set("pgleap_comparison_differing_tables", &[cluster], last.differing as f64);
     }

@@ -34,9 +34,9 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         && matches!(operation.status, Lifecycle::Stopped(_))
     {
         status.next = next(cluster, writer, released);
-        // Their hints promise that replication resumes.
+        // Their hints promise that replication resumes, which it can only if the publisher has kept its slots.
         let consequences = [Code::ApplyFailed, Code::ReplicationGap].map(|code| code.to_string());
-        status.problems.retain(|problem| !consequences.contains(&problem.code));
+        status.problems.retain(|problem| released.subscriber || !consequences.contains(&problem.code));
     }
     status.problems.extend(found);
     status.wal = Some(WalStatus {
