@@ -28,6 +28,7 @@ mod import;
 mod import_postgres;
 mod libpq;
 mod local;
+mod maintenance;
 mod manual;
 mod members;
 mod open_files;
@@ -324,7 +325,7 @@ enum Command {
     Report(report::Report),
     /// Change the rate limit of logical and side-by-side copies, resyncs and validations
     Throttle(throttle::Throttle),
-    /// Show, retry or resolve DDL that has not run on the subscriber
+    /// Run maintenance on the subscriber, or resolve DDL that has not run there
     #[command(subcommand)]
     Ddl(ddl::Ddl),
     /// Explain an error code, a check or a step; needs no coordinator

@@ -260,10 +260,13 @@ async fn diff_fails_only_for_unreplicated_schema_changes() {
             digest: number,
             plain_digest: number,
             normal_digest: number,
+            widthless_digest: number,
         };
         let object = ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() };
         vec![Definition {
             is_resynchronized: false,
+            has_maintenance: false,
+            maintained: Vec::new(),
             object: Some(object),
             digest: number,
             plain_digest: number,

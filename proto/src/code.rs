@@ -281,6 +281,8 @@ codes! {
     MigrationDelayed = 3122,
     TaskFailing = 3123,
     DdlNotResolved = 3124,
+    MaintenanceInProgress = 3126,
+    MaintenanceFailed = 3127,
     // Failover
     SubscriberAhead = 3201,
     FailoverSlotMissing = 3202,

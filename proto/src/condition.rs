@@ -35,6 +35,8 @@ impl Condition {
             ("COMPARE", _) => (Code::ResyncInProgress, Severity::Notice),
             ("RESYNC", "") => (Code::ResyncInProgress, Severity::Waiting),
             ("RESYNC", _) => (Code::TableResyncFailed, Severity::Error),
+            ("MAINTENANCE", "") => (Code::MaintenanceInProgress, Severity::Waiting),
+            ("MAINTENANCE", _) => (Code::MaintenanceFailed, Severity::Error),
             (_, "") => (Code::DdlStillRunning, Severity::Waiting),
             ("INSERT", _) => (Code::TableNotPublished, Severity::Error),
             _ => (Code::DdlNotReplicated, if blocks { Severity::Error } else { Severity::Notice }),

@@ -90,6 +90,8 @@ states! {
         DifferingRows = "differing-rows",
         /// Local writes that a failover of the subscriber may hide until the next validation.
         Unvalidated = "unvalidated",
+        /// Maintenance on the subscriber's tables, except wider columns.
+        Maintenance = "maintenance",
         /// Whatever a node has that could not be inspected.
         Uninspected = "uninspected",
         /// The only replica of the primary that stays.

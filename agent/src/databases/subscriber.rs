@@ -17,7 +17,7 @@ use crate::monitor::{self, tasks::resync};
 use crate::replication::copy::schema;
 use crate::replication::globals::Problem;
 use crate::replication::link::Link;
-use crate::replication::resync::{Resync, gap};
+use crate::replication::resync::{Resync, gap, maintenance};
 use crate::replication::saving::{Data, Saver};
 use crate::replication::validate::record;
 use crate::replication::validate::request::Compare;
@@ -153,6 +153,14 @@ pub(super) async fn copy(database: &Database<'_>, server: &Session) -> Result<()
         error.diagnostic.hint = "Remove the cause, then run \"pgleap database replicate\".".to_owned();
         error
     })?;
+    if labels::get(server, &maintenance_key(database)).await? == Some(true) {
+        let sql = format!(
+            "SELECT {}.report_lost_maintenance('the database', 'it has been copied again', NULL)",
+            database.schema()
+        );
+        database.execute(&sql::connect(view.node(), database.name()).await?, &sql).await?;
+        labels::put(server, &maintenance_key(database), &false).await?;
+    }
     if slots::find(server, &database.own.slot).await?.is_none_or(|slot| !slot.confirmed.is_valid()) {
         database.create_slot().await?;
     }
@@ -193,6 +201,11 @@ fn rename(from: &str, to: &str) -> String {
 /// The label with the epoch in which the copy was created. The databases of the start have none.
 fn epoch_key(database: &Database<'_>) -> String {
     format!("epoch {}", temporary_name(database))
+}
+
+/// The label that says whether a copy with maintenance was dropped.
+fn maintenance_key(database: &Database<'_>) -> String {
+    format!("maintenance {}", temporary_name(database))
 }
 
 /// Saves the copy if it may have data of its own. One that cannot be saved stays, and admits only superusers.
@@ -242,6 +255,9 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
             .await?;
         subscriptions::drop_without_slot(&sql::connect(view.node(), name).await?, view.subscription())
             .await?;
+        if maintenance::exists(view.node(), name, &view.cluster.tag).await? {
+            labels::put(server, &maintenance_key(database), &true).await?;
+        }
         Box::pin(release(database, server)).await?
     } else {
         // An interrupted drop leaves an invalid database.

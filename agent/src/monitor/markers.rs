@@ -85,11 +85,9 @@ impl Markers {
         match self.databases.get(database) {
             Some(Database { error: Some(error), .. }) => Some(error.clone()),
             Some(Database { newest: Some(reading), .. }) if now_us() - reading.at_us <= STALE_US => {
-                let table = reading.incomplete.as_ref()?;
-                Some(format!(
-                    "{table} in database \"{database}\" is being resynchronized on node {}",
-                    node.name
-                ))
+                let what = reading.incomplete.as_ref()?;
+                let state = if what == "maintenance" { "running" } else { "being resynchronized" };
+                Some(format!("{what} in database \"{database}\" is {state} on node {}", node.name))
             }
             _ => Some(format!("{}: the database has not responded", failure(node, database))),
         }
@@ -120,7 +118,7 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
     let mut incomplete: Option<String> = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
-            "SELECT coalesce('table ' || (settings ->> 'table'), 'a gap') FROM {schema}.ddl \
+            "SELECT coalesce('table ' || (settings ->> 'table'), CASE tag WHEN 'GAP' THEN 'a gap' ELSE 'maintenance' END) FROM {schema}.ddl \
              WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
         incomplete =

@@ -1,7 +1,7 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such
 //! statements every few seconds, which misses the last ones before the fence.
 
-use pgleap_common::statements::ddl::{COMPARE, GAP, RESYNC};
+use pgleap_common::statements::ddl::{COMPARE, GAP, MAINTENANCE, RESYNC};
 use pgleap_host::upgrade::altered_settings::NOTICE_PREFIX;
 use pgleap_postgres::sql::{ident, literal};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -15,8 +15,8 @@ use crate::replication::view::View;
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
 
 /// The condition for rows that stand for a gap, or for a table without all its rows, triggers and keys.
-pub(crate) const IS_INCOMPLETE: &str =
-    "(tag = 'GAP' OR tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying'))";
+pub(crate) const IS_INCOMPLETE: &str = "(tag = 'GAP' OR tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying') \
+    OR tag = 'MAINTENANCE' AND outcome = 'pending')";
 
 /// The prepared query of one database. None: the operation does not replicate DDL.
 pub(super) struct LeftDdl(Option<Statement>);
@@ -48,6 +48,12 @@ impl LeftDdl {
     /// Refuses if there is such a statement.
     pub async fn refuse(&self, view: &View, database: &Database, accepted: bool) -> Result<()> {
         let Some(tag) = self.first(database, accepted).await? else { return Ok(()) };
+        if tag == MAINTENANCE {
+            let (database, node) = (&database.facts.database, &view.node().name);
+            let message =
+                format!("maintenance in database \"{database}\" on node {node} is running or has failed");
+            return Err(StepError::new(Code::DdlNotReplicated, message).with_hint(STATUS_HINT));
+        }
         if tag == COMPARE {
             let (database, node) = (&database.facts.database, &view.node().name);
             let message = format!(

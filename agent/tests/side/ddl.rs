@@ -72,7 +72,7 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
 }
 
 /// The number of rows of every table and a hash of them.
-fn rows(pair: &Pair, side: Side) -> String {
+pub fn rows(pair: &Pair, side: Side) -> String {
     let list = format!(
         "SELECT coalesce(string_agg(format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) FROM %s t', c.oid::regclass, c.oid::regclass), \
          ' UNION ALL ' ORDER BY c.oid::regclass::text), 'SELECT') FROM pg_class c WHERE relkind IN ('r', 'm') AND relispopulated AND relpersistence = 'p' AND c.oid >= 16384 \

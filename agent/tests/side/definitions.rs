@@ -69,7 +69,7 @@ async fn read(pair: &Pair, server: &Cluster, state: State, objects: &[ObjectName
     all.map(|mut definition| (definition.object.take().unwrap(), definition)).collect()
 }
 
-async fn states(pair: &Pair, objects: &[ObjectName]) -> States {
+pub async fn states(pair: &Pair, objects: &[ObjectName]) -> States {
     let earlier = Earlier {
         old: read(pair, &pair.new, State::OldAtConversion, objects).await,
         new: read(pair, &pair.new, State::NewAtConversion, objects).await,

@@ -24,6 +24,7 @@ mod handover_data;
 mod idle_slots;
 mod jobs;
 mod local;
+mod maintenance;
 mod migrations;
 mod pair;
 #[path = "../postgres/mod.rs"]

@@ -127,7 +127,7 @@ fn failed_replay_resynchronizes_its_table_and_holds_up_no_other() {
         let pair = pair().await;
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
         arrived(&pair, Side::Old, "the table");
-        run_locally(&pair, Side::New, "ALTER TABLE m ADD a date");
+        run_locally(&pair, Side::New, "SET pgleap.local = internal; ALTER TABLE m ADD a date");
         pair.old.sql("app", "ALTER TABLE m ADD a int, ADD b int; INSERT INTO m VALUES (2, 2, 2)");
         wait_for_pending_ddl(&pair.new, "could not replay ALTER TABLE on the subscriber").await;
 

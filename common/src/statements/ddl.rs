@@ -8,7 +8,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/releases.md` has the rules.
-pub const VERSION: i32 = 13;
+pub const VERSION: i32 = 14;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -24,13 +24,15 @@ pub const LOADING_LSN: &str = "FFFFFFFF/FFFFFFFF";
 pub const COMPARE: &str = "COMPARE";
 /// The tag of a row that stands for a gap in replication.
 pub const GAP: &str = "GAP";
+/// The tag of a row that stands for a script of `pgleap ddl run`, or for maintenance that was undone.
+pub const MAINTENANCE: &str = "MAINTENANCE";
 /// The outcome of a statement that the subscriber has received, and the publisher no longer has.
 pub const LOST: &str = "failed: the publisher lost it in a failover";
 
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 29] = [
+const FUNCTIONS: [&str; 34] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -59,6 +61,11 @@ const FUNCTIONS: [&str; 29] = [
     include_str!("ddl/continuity.sql"),
     include_str!("ddl/gap_ddl.sql"),
     include_str!("ddl/streams.sql"),
+    include_str!("ddl/maintenance/marks.sql"),
+    include_str!("ddl/maintenance/replay.sql"),
+    include_str!("ddl/maintenance/resync.sql"),
+    include_str!("ddl/maintenance/types.sql"),
+    include_str!("ddl/maintenance/run.sql"),
     include_str!("ddl/maintain.sql"),
 ];
 

@@ -93,7 +93,10 @@ audited! {
     ValidateRequest: |_| "validate", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);
     ResyncRequest: |_| "resync", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
-    pgleap_proto::fleet::DdlRequest: |_| "ddl", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.action(), r.id).to_lowercase();
+    pgleap_proto::fleet::DdlRequest: |_| "ddl", |r: &Self| r.name.clone(), |r: &Self| match r.action() {
+        pgleap_proto::agent::DdlAction::Run => format!("run {} bytes in database {:.63}", r.script.len(), r.database),
+        action => format!("{action:?} {}", r.id).to_lowercase(),
+    };
     ThrottleRequest: |_| "throttle", |r: &Self| r.name.clone(), |r: &Self| match r.bytes_per_second {
         0 => "off".to_owned(),
         rate => format!("{rate} bytes/s"),

@@ -1,4 +1,4 @@
-//! `ddl`: shows and resolves the statements that have not run on the subscriber.
+//! `ddl`: shows and resolves the statements that have not run on the subscriber, and runs maintenance there.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use pgleap_core::state::Status as Lifecycle;
 use pgleap_proto::agent::{DdlAction, DdlReply, NodeDdlRequest};
 use pgleap_proto::fleet::DdlRequest;
 use pgleap_proto::node::Node;
+use pgleap_proto::traffic::Cluster;
 use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
@@ -19,6 +20,7 @@ use pgleap_core::plan::OnHost;
 
 /// A statement that is replayed may take long.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_SCRIPT_BYTES: usize = 1 << 20;
 
 impl Api {
     pub(super) async fn resolve_ddl(
@@ -47,14 +49,48 @@ impl Api {
             invalid(refusal(format!("there is no statement with the id \"{}\"", request.id)).with_hint(hint))
         };
         let id = match request.action() {
+            DdlAction::Run | DdlAction::History => String::new(),
             DdlAction::Show if request.id.is_empty() => String::new(),
             _ => request.id.trim().parse::<uuid::Uuid>().map_err(|_| unknown())?.to_string(),
         };
-        // A statement may contain secrets, so the audit entry comes first.
-        self.audit.done(caller).await?;
         let subscriber = topology.leader(operation.traffic.writer.other());
         let show =
             NodeDdlRequest { cluster: Some(topology.cluster.clone()), id, ..NodeDdlRequest::default() };
+        let direct = NodeDdlRequest {
+            action: request.action,
+            database: request.database.clone(),
+            script: request.script.clone(),
+            ..show.clone()
+        };
+        if request.action() == DdlAction::Poll {
+            let mut found = self.call_ddl(caller, subscriber, direct).await?;
+            found.statements.iter_mut().for_each(|one| one.statement.clear());
+            return Ok(found);
+        }
+        if request.action() == DdlAction::Run {
+            check_script(&request, &topology.cluster).map_err(invalid)?;
+            if operation.status != Lifecycle::Ready {
+                let error = Diagnostic::new(
+                    Code::MaintenanceFailed,
+                    format!("operation {} is {}", operation.id, operation.status_name()),
+                );
+                return Err(precondition(error.with_hint("Wait until it is ready for switchover.")));
+            }
+        }
+        // A statement may contain secrets, so the audit entry comes first.
+        self.audit.done(caller).await?;
+        if request.action() == DdlAction::Run {
+            return self.call_ddl(caller, subscriber, direct).await;
+        }
+        if request.action() == DdlAction::History {
+            let mut statements = Vec::new();
+            for primary in [subscriber, topology.leader(operation.traffic.writer)] {
+                let found = self.call_ddl(caller, primary, direct.clone()).await?;
+                statements.extend(found.statements.into_iter().filter(|one| one.is_maintenance));
+            }
+            statements.sort_by(|one, other| one.at.cmp(&other.at));
+            return Ok(DdlReply { statements });
+        }
         let mut found = self.call_ddl(caller, subscriber, show.clone()).await?;
         if show.id.is_empty() {
             return Ok(found);
@@ -92,4 +128,20 @@ impl Api {
         let result = result.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(RPC_TIMEOUT))));
         result.map_err(|error| precondition(error.context(format!("node {}", at.what.name))))
     }
+}
+
+fn check_script(
+    DdlRequest { database, script, .. }: &DdlRequest,
+    cluster: &Cluster,
+) -> Result<(), Diagnostic> {
+    let (message, hint) = if !cluster.databases.iter().any(|one| one.database == *database) {
+        (format!("database \"{database:.63}\" does not exist or is not replicated"), "Check --database.")
+    } else if script.len() > MAX_SCRIPT_BYTES {
+        ("the script is larger than 1 MB".to_owned(), "Split it into several scripts.")
+    } else if script.contains('\0') {
+        ("the script contains a zero byte".to_owned(), "Save the file with encoding UTF-8.")
+    } else {
+        return Ok(());
+    };
+    Err(Diagnostic::new(Code::MaintenanceFailed, message).with_hint(hint))
 }

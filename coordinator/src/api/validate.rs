@@ -94,6 +94,8 @@ impl Api {
         losses.extend(
             tables.map(|value| pgleap_proto::agent::OnlyCopy { accept: value.clone(), ..unsaved.clone() }),
         );
+        let maintenance = LossKind::Maintenance.of("", "the maintenance on these tables".to_owned());
+        losses.extend(Some(maintenance).filter(|loss| accept.contains(&loss.accept)));
         self.require_consent(&caller.peer, operation, ("resync", &accept), losses).await?;
         let mut call = to_subscriber(operation, &topology, What::Resync(params));
         call.request.accepted = accept;

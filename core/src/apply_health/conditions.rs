@@ -14,6 +14,7 @@ pub fn of_condition(follower: Follower<'_>, condition: &Condition) -> Problem {
     let code = condition.code.parse().unwrap_or(Code::ReplicationUnhealthy);
     let kind = match (Severity::try_from(condition.severity).unwrap_or(Severity::Error), code) {
         (_, Code::ReplicationGap) => Kind::Gap,
+        (_, Code::MaintenanceInProgress) => Kind::Maintenance,
         (Severity::Error, _) => Kind::Ddl,
         (Severity::Waiting, _) => Kind::DdlRunning,
         (Severity::Notice, Code::ResyncInProgress) => Kind::Comparing,
@@ -84,6 +85,22 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         Code::DdlStillRunning => (
             format!("{name} is still running {what}, which has completed on the {writer} cluster"),
             WAIT.into(),
+        ),
+        Code::MaintenanceInProgress => (
+            format!("maintenance is running on {name}"),
+            format!("{WAIT} To stop it, run \"pgleap ddl cancel {} {id}\".", follower.cluster),
+        ),
+        Code::MaintenanceFailed => (
+            match subject.as_str() {
+                "" => format!("maintenance on {name} {cause}"),
+                _ => format!(
+                    "maintenance of {subject} on {name} was undone: {}",
+                    cause.trim_start_matches("failed: ")
+                ),
+            },
+            format!(
+                "Read the statements with {show}. Repeat what you need with \"pgleap ddl run\". Then run {done}."
+            ),
         ),
         Code::TableNotPublished => (
             format!("rows of {subject} on the {writer} cluster are not replicated to {name}: {cause}"),

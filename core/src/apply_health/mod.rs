@@ -60,6 +60,8 @@ pub enum Kind {
     Ddl,
     /// The agent is running a long DDL statement.
     DdlRunning,
+    /// The agent is running a script of `pgleap ddl run`.
+    Maintenance,
     /// A setting was changed that each cluster has its own value of. This does not block a switchover.
     Setting,
     /// A table that DDL has rewritten is being compared. A switchover waits for that automatically.
@@ -118,6 +120,7 @@ impl Kind {
             Kind::Conflicts => "conflicts",
             Kind::Ddl => "ddl",
             Kind::DdlRunning => "ddl-running",
+            Kind::Maintenance => "maintenance",
             Kind::Setting => "setting",
             Kind::Comparing => "comparing",
             Kind::Hazard => "hazard",
@@ -135,6 +138,7 @@ impl Kind {
             | Kind::Comparing
             | Kind::Hazard
             | Kind::Gap
+            | Kind::Maintenance
             | Kind::NoIdleSlot => None,
             Kind::Slow => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
@@ -152,7 +156,15 @@ impl Problem {
 
     /// Whether the problem needs the operator because it does not resolve automatically.
     pub fn needs_attention(&self) -> bool {
-        !matches!(self.kind, Kind::Slow | Kind::DdlRunning | Kind::Setting | Kind::Comparing | Kind::Hazard)
+        !matches!(
+            self.kind,
+            Kind::Slow
+                | Kind::DdlRunning
+                | Kind::Maintenance
+                | Kind::Setting
+                | Kind::Comparing
+                | Kind::Hazard
+        )
     }
 
     /// The problem as an error, without its evidence.

@@ -192,6 +192,8 @@ struct Compared<'a> {
     old_major: u32,
     /// pgleap was the last to change the subscriber's table.
     is_resynchronized: bool,
+    /// The subjects that maintenance has changed on either cluster. None: the database has had no maintenance.
+    maintained: Option<Vec<&'a str>>,
     old: Parts<'a>,
     new: Parts<'a>,
     /// At the conversion, and on the write owner when it took over.
@@ -203,6 +205,32 @@ impl<'a> Compared<'a> {
         match side {
             Side::Old => &self.old,
             Side::New => &self.new,
+        }
+    }
+
+    /// Whether maintenance explains the difference, also in an object that the application has created or renamed since.
+    fn is_maintained(&self, key: Key) -> bool {
+        let Some(maintained) = &self.maintained else { return false };
+        let (subject, aspect) = key;
+        let (old, new) = (self.old.get(key), self.new.get(key));
+        let is_marked = maintained.contains(&subject) && !self.old.is_empty() && !self.new.is_empty();
+        match (old, new) {
+            (Some(old), Some(new))
+                if old.widthless_digest == new.widthless_digest && old.widthless_digest != 0 =>
+            {
+                true
+            }
+            _ if subject.is_empty() => is_marked && ["type", "min", "max", "options"].contains(&aspect),
+            (Some(_), Some(_)) => is_marked && aspect == "type",
+            _ => {
+                is_marked
+                    && [&self.old, &self.new]
+                        .map(|parts| parts.get((subject, "definition")))
+                        .iter()
+                        .flatten()
+                        .count()
+                        == 1
+            }
         }
     }
 
@@ -239,10 +267,15 @@ impl<'a> Compared<'a> {
             return quiet(Class::Permissive);
         }
         let lacks = changed(follower) && fit::cannot_apply(self.kind, key, self.now(follower));
-        if since_takeover || lacks || self.is_resynchronized && subscriber.get(key).is_none() {
+        let is_missing = since_takeover || self.is_resynchronized && subscriber.get(key).is_none();
+        if lacks || is_missing && !self.is_maintained(key) {
             return quiet(Class::Missing);
         }
-        let changer = if changed(follower) { follower } else { writer };
+        let changer = match (changed(follower), self.is_maintained(key)) {
+            (true, true) if changed(writer) => Side::New,
+            (true, _) => follower,
+            (false, _) => writer,
+        };
         match fit::misfit(self.kind, key, self.now(changer), self.now(changer.other()), changer.other()) {
             Some(reason) => Some((Class::BlocksRollback, reason)),
             None => quiet(Class::Maintenance),
@@ -262,7 +295,12 @@ impl States {
         });
         let (old, new) = (parts(&self.old), parts(&self.new));
         let subscriber = if writer == Side::Old { &self.new } else { &self.old };
+        let both = [&self.old, &self.new].into_iter().filter_map(|objects| objects.get(object));
         let compared = Compared {
+            maintained: both
+                .clone()
+                .any(|one| one.has_maintenance)
+                .then(|| both.flat_map(|one| &one.maintained).map(String::as_str).collect()),
             is_resynchronized: subscriber.get(object).is_some_and(|one| one.is_resynchronized),
             kind: &object.kind,
             writer,

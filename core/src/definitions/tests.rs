@@ -14,7 +14,15 @@ fn parts(text: &str) -> Vec<DefinitionPart> {
         let mut next = || fields.next().unwrap().to_owned();
         let (subject, aspect, text) = (next(), next(), next());
         let (digest, plain_digest) = (number(&text), number(text.trim_matches(['<', '>'])));
-        DefinitionPart { subject, aspect, text, digest, plain_digest, normal_digest: plain_digest }
+        DefinitionPart {
+            subject,
+            aspect,
+            text,
+            digest,
+            plain_digest,
+            normal_digest: plain_digest,
+            widthless_digest: 0,
+        }
     };
     text.split(';').filter(|line| !line.trim().is_empty()).map(part).collect()
 }

@@ -92,6 +92,7 @@ pub const DDL_UPKEEP: Spec = Spec { is_long: true, ..outside_pause("ddl-upkeep",
 pub const LIST_DDL: Spec = every("list-ddl", 3_000, REPORTERS);
 pub const GLOBALS: Spec = outside_pause("globals", 1_000, REPORTERS);
 pub const DEFERRED_DDL: Spec = Spec { is_long: true, ..every("deferred-ddl", 500, SUBSCRIBERS) };
+pub const MAINTENANCE: Spec = Spec { is_long: true, ..every("maintenance", 500, SUBSCRIBERS) };
 pub const APPLY_LOCKS: Spec = every("apply-locks", 2_000, &[EarlySubscriber]);
 pub const COUNTERS: Spec =
     Spec { code: HANDOVER, is_long: true, ..outside_pause("counters", 10_000, SUBSCRIBERS) };

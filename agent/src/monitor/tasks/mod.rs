@@ -10,6 +10,7 @@ mod globals;
 pub(crate) mod guard;
 mod handover;
 mod heartbeat;
+mod maintenance;
 mod migration;
 pub(super) mod own_slots;
 mod promotion;
@@ -40,6 +41,7 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     node.repeat(&table::LIST_DDL, ddl::list);
     node.spawn(&table::GLOBALS, globals::Globals::new);
     node.spawn(&table::DEFERRED_DDL, ddl::Deferred::new);
+    node.repeat(&table::MAINTENANCE, maintenance::round);
     node.spawn(&table::APPLY_LOCKS, apply_locks::Stalls::new);
     node.spawn(&table::COUNTERS, counters::Lead::new);
     node.repeat(&table::RESYNC, resync::copy);

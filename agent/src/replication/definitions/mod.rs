@@ -8,6 +8,7 @@
 
 pub mod copies;
 mod kept;
+mod maintained;
 mod plain;
 mod queries;
 mod recent;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 
 pub use kept::{forget, keep, keep_takeover, remove};
 pub(crate) use kept::{is_kept, keep_copied};
+use maintained::Maintained;
 use pgleap_common::quote::ident;
 use pgleap_postgres::sql::{self, PRINTED_ALIKE, Session};
 use pgleap_proto::agent::definitions_request::State;
@@ -199,6 +201,10 @@ pub async fn answer(
         State::Now => resynchronized::among(node, &wanted).await?,
         _ => HashSet::new(),
     };
+    let maintained = match state {
+        State::Now => Maintained::read(node, &wanted).await?,
+        _ => Maintained::default(),
+    };
     let mut replies = vec![DefinitionsReply::default()];
     let mut size = 0;
     for (object, parts) in all {
@@ -206,7 +212,13 @@ pub async fn answer(
             continue;
         }
         let is_resynchronized = resynchronized.contains(&object);
-        let definition = Definition { is_resynchronized, ..define(object, parts, !wanted.is_empty()) };
+        let maintained = maintained.of(&object);
+        let definition = Definition {
+            is_resynchronized,
+            has_maintenance: maintained.is_some(),
+            maintained: maintained.unwrap_or_default(),
+            ..define(object, parts, !wanted.is_empty())
+        };
         size += definition.encoded_len();
         if size > REPLY_BYTES {
             size = definition.encoded_len();
@@ -235,6 +247,7 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
         digest: digest([part.text.as_str()]),
         plain_digest: digest([plain::plain(&part.aspect, &part.text).as_str()]),
         normal_digest: digest([part.normal().as_str()]),
+        widthless_digest: digest([plain::widthless(&part.aspect, &part.text).as_str()]),
     };
     let shown = if whole { parts.iter().map(message).collect() } else { Vec::new() };
     // The order of columns and the like does not count.
@@ -255,7 +268,7 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
         plain_digest: of_all(|part| plain::plain(&part.aspect, &part.text)),
         normal_digest: of_all(Part::normal),
         parts: shown,
-        is_resynchronized: false,
+        ..Definition::default()
     }
 }
 

@@ -107,6 +107,27 @@ pub(super) fn plain(aspect: &str, text: &str) -> String {
     tokens.into_iter().filter(|token| !token.is("(") && !token.is(")")).map(|token| token.text).collect()
 }
 
+/// The normal form of an expression without the casts and quotes that PostgreSQL adds around numbers, depending on the
+/// width of the columns that they meet. The text of a function is printed as it was written.
+pub(super) fn widthless(aspect: &str, text: &str) -> String {
+    if !["definition", "bounds", "default", "generated"].contains(&aspect)
+        || text.starts_with("CREATE OR REPLACE")
+    {
+        return text.to_owned();
+    }
+    let is_cast = |word: &&str| ["smallint", "integer", "bigint", "numeric"].contains(word);
+    let normal = normal(aspect, text);
+    let mut words = normal.split(' ').peekable();
+    let mut kept = String::new();
+    while let Some(word) = words.next() {
+        let unquoted = word.trim_matches('\'');
+        if word != "::" || words.next_if(is_cast).is_none() {
+            kept.extend([if unquoted.parse::<i64>().is_ok() { unquoted } else { word }, " "]);
+        }
+    }
+    kept
+}
+
 fn tokens(text: &str) -> Vec<Token> {
     let is_operator = |c: &char| "+-*/<>=~!@#%^&|`?".contains(*c);
     let mut tokens: Vec<Token> = Vec::new();

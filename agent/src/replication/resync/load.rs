@@ -126,6 +126,10 @@ impl Resync<'_> {
     }
 }
 
+/// Whether the table has a column that maintenance has marked. This works with every version of the installed SQL.
+const HAS_OTHER_TYPES: &str = "SELECT FROM {schema}.local_changes \
+    WHERE key LIKE format('maintenance %s %%\"column\"%%', to_regclass(format('%I.%I', $1::text, $2::text))::oid)";
+
 impl Load {
     fn target(&self) -> Target<'_> {
         Target::new(&self.node, &self.task.database, &self.tag)
@@ -174,7 +178,9 @@ impl Load {
         let loader = Loader::new(&target, &self.meter, (source, &snapshot), jobs as usize).await?;
         let (schema, name): (&str, &str) = (begun.get("of_schema"), begun.get("name"));
         let table = Table::new(&loader, schema.to_owned(), name.to_owned());
-        let described = table.describe().await?;
+        let mut described = table.describe().await?;
+        // The binary format needs equal types.
+        described.is_binary_safe &= target.query(HAS_OTHER_TYPES, &[&schema, &name]).await?.is_empty();
         let pieces = match table::range_pages(
             &described,
             described.bytes.div_ceil(jobs.into()).min(MAX_RANGE_BYTES),

@@ -1,9 +1,9 @@
 //! `pgleap ddl`: shows the statements that are left to the operator, replays one again, or marks it as done.
 
 use pgleap_proto::agent::{DdlAction, DdlReply, DdlStatement, NodeDdlRequest};
-use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, required};
 
+use super::maintenance;
 use super::tasks::Tasks;
 
 /// The reply has to fit into one message.
@@ -11,7 +11,8 @@ const MAX_STATEMENTS: usize = 50;
 
 /// The other rows stand for tasks, or for tables that lack rows. Marking them as done would hide that.
 const LIST: &str = "
-    SELECT id::text, coalesce(role::text, ''), coalesce(settings ->> 'search_path', ''), coalesce(outcome, ''),
+    SELECT id::text, coalesce(role::text, ''), coalesce(settings ->> 'search_path', ''),
+      CASE WHEN (tag, outcome) = ('MAINTENANCE', 'pending') THEN 'later' ELSE coalesce(outcome, '') END,
       CASE WHEN $1 = '' AND length(statement) > 2000 THEN left(statement, 2000) || ' ...'
         ELSE coalesce(nullif(statement, ''), concat_ws(' ', '-- The text is unknown:', tag, facts ->> 'object')) END
     FROM {schema}.ddl
@@ -30,7 +31,7 @@ const SKIP: &str = "
 const TAKE: &str = "
     DELETE FROM {schema}.ddl AS entry
     WHERE id::text = $1 AND outcome LIKE 'failed: %' AND outcome NOT LIKE '%lost it in a failover' AND problem IS NULL
-      AND NOT facts ?| '{empty, keep_readers, tables}'
+      AND NOT facts ?| '{empty, keep_readers, tables}' AND tag <> 'MAINTENANCE'
       AND NOT EXISTS (SELECT FROM {schema}.ddl WHERE outcome = 'done' AND at > entry.at
         AND {schema}.affected(facts) && {schema}.affected(entry.facts))
     RETURNING to_jsonb(entry)::text";
@@ -42,26 +43,43 @@ const REPLAY: &str =
 pub async fn run(request: &NodeDdlRequest) -> Result<DdlReply> {
     let node = required(&request.node, "node")?;
     let cluster = required(&request.cluster, "cluster")?;
+    let action = request.action();
+    let purpose = if action == DdlAction::Run { "run the script" } else { "show or resolve DDL" };
     let mut statements = Vec::new();
     for one in cluster.databases.iter().filter(|one| ["", &one.database].contains(&request.database.as_str()))
     {
+        let connect = || Tasks::require(node, &one.database, &cluster.tag, purpose);
+        let mut id = request.id.clone();
         // Users' code may run in the first session, so it is not used again.
-        if request.action() != DdlAction::Show {
-            resolve(&connect(node, &one.database, &cluster.tag).await?, request.action(), &request.id)
-                .await?;
+        match action {
+            DdlAction::Show | DdlAction::Poll | DdlAction::History => {}
+            DdlAction::Cancel => maintenance::cancel(&connect().await?, &id).await?,
+            DdlAction::Run => {
+                id = maintenance::add(&subscriber(connect().await?).await?, &request.script).await?
+            }
+            DdlAction::Retry | DdlAction::Done => {
+                resolve(&subscriber(connect().await?).await?, action, &id).await?
+            }
         }
-        statements.extend(list(&connect(node, &one.database, &cluster.tag).await?, &request.id).await?);
+        let tasks = connect().await?;
+        let mut found = Vec::new();
+        if action == DdlAction::History || !id.is_empty() {
+            found = maintenance::list(&tasks, node, &id).await?;
+        }
+        if found.is_empty() && matches!(action, DdlAction::Show | DdlAction::Retry | DdlAction::Done) {
+            found = list(&tasks, &id).await?;
+        }
+        statements.extend(found);
     }
     statements.truncate(MAX_STATEMENTS);
     Ok(DdlReply { statements })
 }
 
-async fn connect(node: &Node, database: &str, schema: &str) -> Result<Tasks> {
-    let tasks = Tasks::connect(node, database, schema).await?.ok_or_else(|| {
-        let message = format!("database \"{database}\" does not have the functions that replicate DDL");
-        refusal(&message, "If release 0.2 has started the operation, upgrade the agents of both primaries.")
-    })?;
-    Ok(tasks.for_purpose("show or resolve DDL"))
+async fn subscriber(tasks: Tasks) -> Result<Tasks> {
+    if !tasks.select::<bool>("is_subscriber()", &[]).await? {
+        return Err(refusal("the subscription is not enabled", "Follow \"pgleap status\" first."));
+    }
+    Ok(tasks)
 }
 
 async fn list(tasks: &Tasks, id: &str) -> Result<Vec<DdlStatement>> {
@@ -72,14 +90,12 @@ async fn list(tasks: &Tasks, id: &str) -> Result<Vec<DdlStatement>> {
         search_path: row.get(2),
         outcome: row.get(3),
         statement: row.get(4),
+        ..DdlStatement::default()
     };
     Ok(tasks.query(LIST, &[&id]).await?.iter().map(statement).collect())
 }
 
 async fn resolve(tasks: &Tasks, action: DdlAction, id: &str) -> Result<()> {
-    if !tasks.select::<bool>("is_subscriber()", &[]).await? {
-        return Err(refusal("the subscription is not enabled", "Follow \"pgleap status\" first."));
-    }
     match (action, list(tasks, id).await?.pop().map(|found| found.outcome).as_deref()) {
         (_, Some("done" | "")) => Ok(()),
         (_, Some("later")) => {

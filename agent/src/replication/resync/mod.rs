@@ -2,11 +2,14 @@
 //! subscriber's database, so any number of callers may drive it, and each may be interrupted.
 //! `docs/design/ddl.md` explains the design.
 
+mod discard;
 pub mod gap;
 mod load;
+pub mod maintenance;
 pub mod manual;
 pub mod publisher;
 mod release;
+mod script;
 mod tasks;
 mod validation;
 
@@ -54,6 +57,9 @@ impl Resync<'_> {
         let is_named = |task: &Task| named.contains(&(task.database.clone(), task.table.clone()));
         let copied = self.copy(&databases, is_named).await?;
         let mut output = self.compare(&databases, copied, true).await?;
+        for tasks in &databases {
+            output.notes.extend(discard::since(tasks, started).await?);
+        }
         output.notes.extend(self.saver().saved(started)?.map(|saved| saved.description));
         Ok(output)
     }
@@ -96,6 +102,7 @@ impl Resync<'_> {
             // The monitor must not see a task without its consent.
             tasks.query("BEGIN", &[]).await?;
             tasks.begin(&outlines).await?;
+            discard::allow(tasks, &outlines, accepted).await?;
             self.release(tasks, Some(accepted)).await?;
             tasks.query("COMMIT", &[]).await?;
         }
@@ -126,7 +133,8 @@ impl Resync<'_> {
     }
 
     async fn record_events(&self, tasks: &Tasks, completed: Option<&Task>) -> Result<()> {
-        for event in tasks.take_events(completed).await? {
+        for event in discard::take_events(tasks).await?.into_iter().chain(tasks.take_events(completed).await?)
+        {
             self.record(&tasks.database, &event);
         }
         Ok(())

@@ -4,7 +4,7 @@ use pgleap_common::statements::ddl::GAP;
 use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
-use pgleap_system::error::{Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::types::{FromSqlOwned, ToSql};
 
 /// Notes in each task which outcome has become an event, so that only one caller reports it. `$1` is the token of a
@@ -81,6 +81,16 @@ impl Tasks {
         }))
     }
 
+    /// For an operator's command.
+    pub async fn require(node: &Node, database: &str, schema: &str, purpose: &'static str) -> Result<Tasks> {
+        let tasks = Tasks::connect(node, database, schema).await?.ok_or_else(|| {
+            let message = format!("database \"{database}\" does not have the functions that replicate DDL");
+            StepError::new(Code::DdlNotResolved, message)
+                .with_hint("If release 0.2 has started the operation, upgrade the agents of both primaries.")
+        })?;
+        Ok(tasks.for_purpose(purpose))
+    }
+
     pub fn for_purpose(self, purpose: &'static str) -> Tasks {
         Tasks { purpose, ..self }
     }
@@ -152,16 +162,18 @@ impl Tasks {
         Ok(self.session.query_one(&sql, arguments).await.with_context(|| self.context())?.get(0))
     }
 
+    /// Replaces `{schema}` with the operation's schema.
+    pub fn fill(&self, sql: &str) -> String {
+        sql.replace("{schema}", &self.schema)
+    }
+
     /// Runs a statement in which `{schema}` stands for the operation's schema.
     pub async fn query(
         &self,
         sql: &str,
         arguments: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<tokio_postgres::Row>> {
-        self.session
-            .query(&sql.replace("{schema}", &self.schema), arguments)
-            .await
-            .with_context(|| self.context())
+        self.session.query(&self.fill(sql), arguments).await.with_context(|| self.context())
     }
 
     /// Passes JSON to one of the operation's functions.

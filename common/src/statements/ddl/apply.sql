@@ -19,6 +19,9 @@ BEGIN
     END LOOP;
   END IF;
   PERFORM {schema}.unlist({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'unlogged') AS t;
+  IF entry.tag = 'ALTER TABLE' AND statement ~* '\m(ATTACH|INHERIT)\M' THEN
+    PERFORM {schema}.match_parents(entry);
+  END IF;
   PERFORM {schema}.remember('replay', '{"objects": [], "dropped": {}}'), {schema}.next_span(),
     set_config('pgleap.columns', CASE WHEN strpos(statement, '(') = 0 THEN 'off' ELSE 'on' END, true);
   IF statement = '' THEN
@@ -47,6 +50,7 @@ BEGIN
   END IF;
   replay := {schema}.recall('replay');
   IF NOT EXISTS (SELECT FROM {schema}.differences(entry.facts, replay)) THEN RETURN; END IF;
+  entry.facts := {schema}.without_maintained(entry.facts, statement, replay);
   -- Some properties differ for known reasons: a default was replaced, REASSIGN OWNED has not arrived, the major
   -- versions treat NOT NULL and the names of partitions' foreign keys differently, or a new table was created from its
   -- columns alone.
@@ -198,6 +202,8 @@ BEGIN
     PERFORM {schema}.subscribe(ARRAY[{schema}.relation(t)], '{}')
     FROM jsonb_array_elements(NEW.facts -> 'unpublished') AS t;
     NEW.outcome := 'not replicated: ' || NEW.problem;
+  ELSIF {schema}.is_anticipated(NEW) THEN
+    NULL;
   ELSIF NEW.tag = 'CREATE INDEX' AND NEW.facts ? 'later' THEN
     NEW.outcome := 'later';
   ELSE
@@ -254,7 +260,7 @@ BEGIN
   END IF;
   PERFORM {schema}.show_triggers(shown, false) WHERE shown <> '{}';
   PERFORM {schema}.lend_paths(NEW, NULL) WHERE NEW.tag ~ '^(CREATE|ALTER) |SCHEMA|OWNED' OR NEW.statement ~* 'SCHEMA';
-  PERFORM {schema}.after_replay(NEW.facts);
+  PERFORM {schema}.after_replay(NEW.facts), {schema}.check_maintenance(NEW);
   IF NEW.facts ? 'tables' THEN PERFORM {schema}.follow(NEW.facts -> 'tables'); END IF;
   PERFORM {schema}.watch_forced(ARRAY[{schema}.relation(t)]) FROM jsonb_array_elements(NEW.facts -> 'tables') AS t
   WHERE NEW.tag = 'ALTER TABLE' AND NEW.statement ~* 'SECURITY|OWNER|LOGGED';

@@ -141,6 +141,7 @@ BEGIN
     OR {schema}.is_subscriber()
   THEN
     PERFORM {schema}.check_local(tag, sources, tables, dropped, rewrites);
+    IF {schema}.is_subscriber() THEN PERFORM {schema}.mark_changed(tag, sources[1], relations, span); END IF;
     INSERT INTO {schema}.local_changes (key) SELECT key FROM (
       SELECT key FROM {schema}.describe_all(objects) WHERE coalesce({schema}.is_written(xmin, cmin, span),
         tag <> 'CREATE INDEX' AND (tag ^@ 'CREATE' OR sources[1] ->> 'outline' ~* '\m(OWNER|RENAME|SCHEMA|VALUE)\M'))
@@ -174,6 +175,7 @@ BEGIN
           (SELECT object_identity FROM pg_event_trigger_ddl_commands() ORDER BY command_tag <> tag LIMIT 1),
           dropped #>> '{named,0}'),
         'version', current_setting('server_version_num'),
+        'has_maintenance', nullif({schema}.has_maintenance(), false),
         'alternatives', plan.statements[2:],
         'tables', {schema}.names(tables),
         'outlines', CASE
@@ -201,7 +203,9 @@ BEGIN
       ELSE tag NOT IN ('GRANT', 'REVOKE') OR xmin IS NULL
     END
     AND NOT (plan.facts ? 'empty' AND key ~ ': value in existing rows$')
-    AND coalesce({schema}.is_written(xmin, cmin, span), true) AND (state = 'exists' OR NOT {schema}.is_local(key));
+    AND coalesce({schema}.is_written(xmin, cmin, span), true)
+    -- The subscriber needs the definition of a new index to tell whether it has that index already.
+    AND (state = 'exists' OR tag = 'CREATE INDEX' OR NOT {schema}.is_local(key));
   PERFORM {schema}.send(tag, plan.statements[1], settings, facts, problem, role);
   PERFORM {schema}.watch_forced(tables) WHERE tag = 'ALTER TABLE' AND plan.statements[1] ~* 'SECURITY|OWNER|LOGGED';
   -- A table that was not published until now has rows that the subscriber lacks.
@@ -347,6 +351,7 @@ BEGIN
       -- DROP OWNED names a multirange type only before version 17.
       OR object_type = 'type' AND TG_TAG = 'DROP OWNED')
   HAVING count(*) > 0;
+  IF {schema}.is_subscriber() THEN PERFORM {schema}.mark_dropped(TG_TAG); END IF;
 END $$;
 
 CREATE FUNCTION {schema}.note_rewritten()

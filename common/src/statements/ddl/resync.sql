@@ -264,7 +264,7 @@ BEGIN
     IF answer ? 'refusal' THEN RAISE '%', answer ->> 'refusal'; END IF;
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(answer -> 'roles');
     IF task.step = 'copying' THEN
-      PERFORM {schema}.establish(answer -> 'definitions', false);
+      PERFORM {schema}.establish({schema}.keep_maintenance(answer, task.facts), false);
       PERFORM {schema}.watch_forced(ids);
       PERFORM {schema}.set_task(t.relation, 'RESYNC', 'comparing')
       FROM {schema}.tasks() AS t
@@ -293,7 +293,7 @@ BEGIN
       PERFORM {schema}.set_task(task.relation, 'RESYNC', 'stale');
       RETURN;
     END IF;
-    PERFORM {schema}.establish(answer -> 'definitions', true);
+    PERFORM {schema}.establish_marked({schema}.keep_maintenance(answer, task.facts), true);
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
     IF {schema}.is_seeding() THEN
       PERFORM {copy}.copy_again(ids, answer -> 'definitions');
@@ -302,6 +302,9 @@ BEGIN
     PERFORM {schema}.refuse_forced(ids);
     PERFORM {schema}.set_task(t, 'RESYNC', 'copying', jsonb_build_object('failures', {schema}.copy_failures()))
     FROM unnest(ids) AS t;
+    UPDATE {schema}.ddl d SET facts = d.facts || jsonb_build_object('discarded', discarded)
+    FROM {schema}.tasks() AS t, {schema}.take('discarded', NULL) AS discarded
+    WHERE d.id = t.id AND t.relation = ids[1] AND discarded IS NOT NULL;
     PERFORM {schema}.track(ids), {schema}.add_equality(ids);
     PERFORM {schema}.quote_in_copies(true)
     FROM jsonb_array_elements_text(answer -> 'keywords') AS word
@@ -352,6 +355,7 @@ BEGIN
     FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation JOIN pg_constraint ON conrelid = relation
     WHERE step IN ('stale', 'copying') AND facts ->> 'released' IS NOT NULL AND relkind = 'r' AND contype = 'f'
       AND conparentid = 0 AND confrelid <> conrelid
+      AND (step = 'copying' OR conname::text NOT IN (SELECT m.name FROM {schema}.marks(relation) AS m))
     LIMIT 20
   LOOP
     BEGIN

@@ -153,6 +153,7 @@ BEGIN
     jsonb_build_object(
       'request', request,
       'definitions', definitions,
+      'has_maintenance', nullif({schema}.has_maintenance(), false),
       'refusal', problem,
       'large', large,
       'keywords', ARRAY(
