@@ -5,6 +5,7 @@ use rand::rngs::StdRng;
 
 use super::application::{MIGRATIONS, ROUTINES};
 use super::faults::Fault;
+use super::maintenance;
 use crate::harness::TrafficOptions;
 use crate::harness::patroni::PatroniOptions;
 use crate::scenario::Options;
@@ -24,6 +25,7 @@ pub struct Choices {
     pub(super) has_new_databases: bool,
     pub(super) routines: Vec<&'static str>,
     pub(super) migrations: Vec<&'static str>,
+    pub(super) maintenance: Vec<&'static str>,
     pub(super) faults: Vec<Fault>,
     /// An odd number ends with `finish`, an even one with `cancel`.
     pub(super) switchovers: u32,
@@ -47,6 +49,8 @@ impl Choices {
             migrations: some(rng, MIGRATIONS.map(|(name, _)| name)),
             faults: some(rng, Fault::ALL),
             switchovers: rng.random_range(2..=3),
+            // From a copy of the generator, so that a seed keeps its later draws.
+            maintenance: some(&mut rng.clone(), maintenance::ALL.map(|(name, ..)| name)),
         };
         // Patroni would drop the consumer's slot, and restarts its servers itself.
         choices.has_cdc &= !choices.has_patroni;

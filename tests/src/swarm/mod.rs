@@ -5,6 +5,7 @@ mod choices;
 mod consumer;
 mod faults;
 pub mod judge;
+mod maintenance;
 mod operator;
 
 use std::collections::BTreeSet;
@@ -88,6 +89,7 @@ impl Run {
     async fn operate(&mut self) -> Result<()> {
         self.create_consumer().await?;
         self.upgrade().await?;
+        self.maintain().await?;
         for _ in 1..self.choices.switchovers {
             self.disturb(true).await?;
             self.switch().await?;
@@ -99,6 +101,7 @@ impl Run {
             ensure!(disconnects == 0, "the application lost {disconnects} connections");
             records.iter().try_for_each(Record::none_failed)?;
         }
+        self.end_maintenance().await?;
         // Sequences, large objects and unlogged tables are equal only right after a switchover.
         self.switch().await?;
         self.scenario.prove_both_sides(self.writer, &records).await?;

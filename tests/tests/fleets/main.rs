@@ -55,6 +55,7 @@ mod kill_coordinator;
 mod kill_leader;
 mod ledger;
 mod limits;
+mod maintenance;
 mod many_poolers;
 mod matrix;
 mod member_poolers;

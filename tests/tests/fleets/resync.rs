@@ -90,7 +90,12 @@ async fn busy_tables_are_resynchronized_in_both_directions() -> Result<()> {
         ensure!(all.starts_with("same "), "{all}");
 
         // A view and a materialized view depend on this table.
-        repair(subscriber, database, &format!("ALTER TABLE shop.orders ADD c{round} date")).await?;
+        repair(
+            subscriber,
+            database,
+            &format!("SET pgleap.local = internal; ALTER TABLE shop.orders ADD c{round} date"),
+        )
+        .await?;
         let add = format!(
             "SET ROLE app; ALTER TABLE shop.orders ADD c{round} int; UPDATE shop.orders SET c{round} = id"
         );
