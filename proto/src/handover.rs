@@ -9,6 +9,11 @@ pub const LARGE_OBJECTS: &str = "large-objects";
 /// Unlogged tables are not copied.
 pub const UNLOGGED_TABLES: &str = "unlogged-tables";
 
+/// By default, Debezium confirms its position once a minute, and refuses a slot that is ahead of its offset.
+pub const DEBEZIUM_HINT: &str = "Run Debezium with offset.flush.interval.ms=100 poll.interval.ms=50 \
+    offset.mismatch.strategy=trust_greater_lsn (docs/neighbors.md). Before PostgreSQL 14, or if it excludes the \
+    message prefix \"pgleap\", it also needs heartbeat.interval.ms=100 without a heartbeat.action.query.";
+
 /// The most large objects that are copied in one database. Both clusters scan all of them during the pause.
 pub const MAX_LARGE_OBJECTS: u64 = 100_000;
 /// The same for the size of `pg_largeobject`.
