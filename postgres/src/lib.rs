@@ -25,6 +25,7 @@ pub mod subscription_owner;
 pub mod subscriptions;
 pub mod unlogged;
 pub mod unlogged_sequences;
+pub mod unread;
 pub mod upstream;
 pub mod wire;
 

@@ -13,9 +13,23 @@ use super::sql::{self, Session};
 
 /// Slots that copy a table are temporary in all but name, and pgleap's resynchronizations have them too. The options of
 /// other plugins may contain secrets.
+///
+/// An application may share role and host with a consumer, so a session also needs a matching name that is no
+/// program's default. A session that polls is recognized by its last statement.
 const CONSUMERS: &str = "SELECT slot_name::text, database::text, plugin::text, to_jsonb(s) @> '{\"two_phase\": true}', \
       to_jsonb(s) @> '{\"failover\": true}', coalesce(a.pid, 0), confirmed_flush_lsn::text AS lsn, \
-      CASE WHEN plugin = 'pgoutput' AND a.query ^@ 'START_REPLICATION' THEN a.query ELSE '' END \
+      CASE WHEN plugin = 'pgoutput' AND a.query ^@ 'START_REPLICATION' THEN a.query ELSE '' END, \
+      ARRAY(SELECT o.pid FROM pg_stat_get_activity(NULL) o JOIN pg_roles r ON r.oid = o.usesysid \
+        WHERE o.datid = s.datoid AND o.backend_type = 'client backend' AND (r.rolreplication OR r.rolsuper) \
+          AND o.application_name <> 'pgleap' AND CASE WHEN a.pid IS NULL \
+          THEN o.application_name = slot_name::text \
+            OR o.query ~* ('pg_(logical_slot_[a-z_]+|replication_slot_advance)' \
+              || '[[:space:](]+(slot_name *(=>|:=) *)?([$]|''' || slot_name || ''')') \
+          ELSE o.usesysid = a.usesysid AND o.client_addr IS NOT DISTINCT FROM a.client_addr \
+            AND o.application_name NOT IN ('', 'psql', 'PostgreSQL JDBC Driver') \
+            AND (o.application_name IN (a.application_name, slot_name::text) \
+              OR o.application_name ^@ 'Debezium ' AND a.application_name ^@ 'Debezium ') END ORDER BY 1), \
+      coalesce(a.application_name ^@ 'Debezium ', false) \
     FROM pg_replication_slots s LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.backend_type = 'walsender' \
     WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' ORDER BY 1";
 
@@ -32,6 +46,9 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
             pid: row.get(5),
             confirmed_lsn: sql::lsn(row, "lsn")?.0,
             command: row.get(7),
+            sessions: row.get(8),
+            is_debezium: row.get(9),
+            may_drain: false,
         })
     };
     rows.iter().map(consumer).collect()

@@ -204,6 +204,9 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
                 Ok(mut server) => {
                     if query.for_switchover {
                         server.configuration = Some(configuration::facts(config, node, &session).await);
+                        if let Some(found) = &mut server.neighbors {
+                            pgleap_postgres::unread::inspect(node, &session, &mut found.consumers).await;
+                        }
                         let failure = archiver::failure(&session, query.prove_archive).await;
                         server.archive_failure =
                             failure.unwrap_or_else(|error| Some(error.message.clone())).unwrap_or_default();

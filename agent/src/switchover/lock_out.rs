@@ -75,7 +75,8 @@ async fn fenced(
     );
     let mut handover = request.handover.clone().unwrap_or_default();
     handover::stop(&primary, &mut handover).await?;
-    let consumers: Vec<i32> = handover.consumers.iter().map(|consumer| consumer.pid).collect();
+    let consumers: Vec<i32> =
+        handover.consumers.iter().flat_map(|one| [&one.sessions[..], &[one.pid]].concat()).collect();
     let applied = source.fence.apply_sparing(session, limit, &consumers).await?;
     watch.lap("fence");
     let is_empty = handover::is_empty(&handover);

@@ -1,6 +1,7 @@
 //! Opens sessions with every database of a primary before clients wait, and has queries about the whole
 //! server.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -8,10 +9,12 @@ use pgleap_common::pg_version::Feature;
 use pgleap_common::units::count;
 use pgleap_host::fence::configuration_errors;
 use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::unread::Probe;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{SideDatabase, Timing};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::replication::globals;
@@ -38,7 +41,7 @@ impl Database {
 }
 
 /// The sessions with all databases of a primary, and perhaps [one more](Sessions::with_one_more).
-pub(super) struct Sessions(pub Vec<Database>, Option<Database>);
+pub(super) struct Sessions(pub Vec<Database>, Option<Database>, Mutex<BTreeMap<String, Probe>>);
 
 impl Sessions {
     /// Opens one session with every database. Commits wait for this server's disk but for no standby: a
@@ -46,7 +49,7 @@ impl Sessions {
     /// cluster.
     pub async fn open(view: &View) -> Result<Sessions> {
         let open = view.cluster.databases.iter().map(|facts| Database::open(view.node(), facts));
-        Ok(Sessions(try_join_all(open).await?, None))
+        Ok(Sessions(try_join_all(open).await?, None, Mutex::default()))
     }
 
     /// Adds a session for [`Sessions::any`]. It reads no slot, so it neither waits for that nor loses its
@@ -54,6 +57,11 @@ impl Sessions {
     pub async fn with_one_more(mut self, view: &View) -> Result<Sessions> {
         self.1 = Some(Database::open(view.node(), &self.home()?.facts).await?);
         Ok(self)
+    }
+
+    /// The sessions that read copies of other tools' slots, by slot.
+    pub async fn probes(&self) -> MutexGuard<'_, BTreeMap<String, Probe>> {
+        self.2.lock().await
     }
 
     fn home(&self) -> Result<&Database> {

@@ -284,6 +284,7 @@ fn no_secret_reaches_a_dump_a_slot_a_log_or_a_record() {
         crate::handover::accept(&mut pair, &["consumers"], 30_000);
         for server in [&pair.old, &pair.new] {
             server.sql("app", "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')");
+            server.sql("app", "SELECT pg_logical_emit_message(true, 'app', 'unread')");
         }
         locally(&pair.new, "app", "ALTER DATABASE postgres SET log_statement = 'all'");
         pair.old.sql(

@@ -198,6 +198,8 @@ fn what_cannot_be_handed_over_needs_consent() {
         assert!(!log.contains("hunter2"), "{log}");
 
         chain.pair.old.sql("app", "SELECT pg_create_logical_replication_slot('unused', 'pgoutput')");
+        chain.write();
+        chain.pair.old.until("app", "SELECT count(*) = 3 FROM feed");
         refused(&chain.pair, "unused", "consumers").await;
         accept(&mut chain.pair, &["consumers", "subscriptions"], 30_000);
         chain.pair.switch(Side::Old).await;
@@ -206,7 +208,7 @@ fn what_cannot_be_handed_over_needs_consent() {
 
         // The subscription that stayed writes to the fenced cluster.
         chain.write();
-        old.until("app", "SELECT count(*) = 3 FROM feed");
+        old.until("app", "SELECT count(*) = 4 FROM feed");
         let found = advance_idle(cluster, &old.node, Side::Old).await.unwrap().local_rows;
         assert_eq!(
             Vec::from_iter(found.iter().map(|one| (one.table.as_str(), one.rows))),

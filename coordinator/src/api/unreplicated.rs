@@ -90,14 +90,18 @@ pub(super) fn blockers(
     let consumers = source.neighbors.iter().flat_map(|found| &found.consumers);
     let down: Vec<String> = consumers
         .filter(|consumer| {
-            consumer.pid == 0 && databases().any(|database| database.name == consumer.database)
+            consumer.pid == 0
+                && !consumer.may_drain
+                && databases().any(|database| database.name == consumer.database)
         })
         .map(|consumer| format!("slot \"{}\" in database \"{}\"", consumer.slot, consumer.database))
         .collect();
     let down = to_blocker("logical consumers are not connected", Some(CONSUMERS), down, &|error| {
         error
             .with_code(Code::ConsumersDown)
-            .with_detail("Their slots cannot be handed over to the other cluster.")
+            .with_detail(
+                "Their slots have unread changes or could not be checked, so they cannot be handed over.",
+            )
             .with_hint("Connect them to the current primary, or drop unused slots.")
     });
 

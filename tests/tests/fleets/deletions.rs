@@ -55,6 +55,7 @@ async fn only_copies_need_consent() -> Result<()> {
     new.execute("postgres", "CREATE DATABASE closed ALLOW_CONNECTIONS false").await?;
     refused(s, "reverse ledger", "database \"closed\"").await?;
     new.execute("shop", "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')").await?;
+    new.execute("shop", "SELECT pg_logical_emit_message(true, 'app', 'unread')").await?;
     new.execute("shop", "CREATE UNLOGGED TABLE shop.left_behind AS SELECT lo_create(0)").await?;
     run(s, "reverse ledger --accept new-databases,consumers,large-objects,unlogged-tables").await?;
     new.execute("shop", "SET transaction_read_only = off; CREATE TABLE shop.own AS SELECT 1 AS id").await?;

@@ -161,6 +161,8 @@ async fn neighbors_keep_working_until_after_finish() -> Result<()> {
         let is_old = source == Side::Old;
         ensure!(ran.code == 0 && named == [true, true, true, is_old, is_old], "{}", ran.text());
         if consumers.len() == 1 {
+            let new = scenario.leader(Side::New);
+            new.execute(HUB, "SELECT pg_logical_emit_message(true, 'app', 'unread')").await?;
             let refused = scenario.try_switch(Side::New).await?.text();
             ensure!(refused.contains(&Code::ConsumersDown.to_string()), "{refused}");
         }

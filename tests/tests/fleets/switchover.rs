@@ -188,10 +188,11 @@ async fn switchovers_under_load_fail_no_transaction() -> Result<()> {
     Ok(())
 }
 
-/// A slot without a consumer is left behind, which the operator has to accept.
+/// A slot with unread changes and no consumer is left behind, which the operator has to accept.
 async fn refuses_what_was_not_accepted(scenario: &Scenario) -> Result<()> {
     let (leader, database) = (scenario.leader(Side::Old), &scenario.databases[0]);
     leader.value(database, "SELECT pg_create_logical_replication_slot('unused', 'pgoutput')").await?;
+    leader.execute(database, "SELECT pg_logical_emit_message(true, 'app', 'unread')").await?;
     let ran = scenario.fleet.pgleap(&["switchover", &scenario.fleet.name]).await?;
     ensure!(ran.code != 0 && ran.text().contains("--accept consumers"), "{}: {}", ran.code, ran.text());
     ensure!(scenario.open_sides().await == [Side::Old], "clients were moved");

@@ -62,7 +62,7 @@ impl Background {
             Err(status) if status.code() == tonic::Code::Unimplemented => ConsumersReply::default(),
             reply => link.reply(reply)?.into_inner(),
         };
-        if publisher.consumers.iter().all(|consumer| consumer.pid == 0) {
+        if publisher.consumers.is_empty() {
             return Ok(publisher);
         }
         let session = sql::connect_any(view.node()).await?;

@@ -1,7 +1,5 @@
 //! Logical consumers: each is drained on the source, and finds its slot on the target.
 
-use std::time::Duration;
-
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_host::patroni::{self, dynamic};
@@ -17,12 +15,11 @@ use pgleap_system::wait::Wait;
 use serde_json::Value;
 
 use super::super::sessions::make_durable;
+use super::drain::{self, Round};
 use super::primary::Primary;
 use super::{Notes, Participant, overwrite};
 use crate::replication::link::Link;
 
-/// New WAL makes a WAL sender send a keepalive, which most consumers answer with their position.
-const NUDGE_INTERVAL: Duration = Duration::from_millis(20);
 /// A consumer that the fence admits sees the source's WAL until its slot is dropped.
 const WAL_MARGIN: u64 = 1 << 20;
 /// How far the target's WAL is ahead before the pause.
@@ -39,10 +36,12 @@ impl Participant for Consumers {
     async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
         let mut consumers = neighbors::consumers(source.session()?).await?;
         consumers.retain(|consumer| source.replicates(&consumer.database));
-        let (mut notes, behind) = (Notes::new(), wait_for_confirmation(source, &consumers).await?);
-        for (slot, error) in behind {
-            notes.push(leave_behind(source, &slot, error)?);
-            consumers.retain(|consumer| consumer.slot != slot);
+        let mut notes = Notes::new();
+        if !consumers.is_empty() {
+            for (slot, error) in Round::run(source, &consumers, &source.limit()).await?.behind {
+                notes.push(leave_behind(source, &slot, error)?);
+                consumers.retain(|consumer| consumer.slot != slot);
+            }
         }
         handover.consumer_lsn = neighbors::wal_position(source.session()?).await?.0;
         handover.consumers = consumers;
@@ -69,14 +68,15 @@ impl Participant for Consumers {
         Ok(notes)
     }
 
-    /// Finds the WAL senders that the fence has to spare.
+    /// Finds the processes that the fence has to spare.
     async fn stop(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
         if handover.consumers.is_empty() {
             return Ok(());
         }
         let now = neighbors::consumers(source.session()?).await?;
         for consumer in &mut handover.consumers {
-            consumer.pid = now.iter().find(|now| now.slot == consumer.slot).map_or(0, |now| now.pid);
+            let now = now.iter().find(|now| now.slot == consumer.slot).cloned().unwrap_or_default();
+            (consumer.pid, consumer.sessions) = (now.pid, now.sessions);
         }
         Ok(())
     }
@@ -85,9 +85,9 @@ impl Participant for Consumers {
         if handover.consumers.is_empty() {
             return Ok(());
         }
-        if let Some((_, error)) = wait_for_confirmation(source, &handover.consumers).await?.pop() {
-            return Err(error);
-        }
+        let drained = drain::completely(source, &handover.consumers).await;
+        source.sessions.probes().await.clear();
+        drained?;
         handover.consumer_lsn = neighbors::wal_position(source.session()?).await?.0;
         Ok(())
     }
@@ -122,44 +122,26 @@ fn leave_behind(primary: &Primary<'_>, slot: &str, error: StepError) -> Result<S
     Ok(format!("replication slot \"{slot}\" is not handed over: {}", error.message))
 }
 
-/// Waits until the consumers have confirmed everything that is committed now. Returns the slots of those that do not.
-async fn wait_for_confirmation(
-    source: &Primary<'_>,
-    consumers: &[Consumer],
-) -> Result<Vec<(String, StepError)>> {
-    if consumers.is_empty() {
-        return Ok(Vec::new());
-    }
-    let (session, limit) = (source.session()?, source.limit());
-    let goal = make_durable(session, "drain").await?;
-    let behind = loop {
-        let mut behind = neighbors::consumers(session).await?;
-        behind.retain(|now| now.confirmed_lsn < goal.0 && consumers.iter().any(|one| one.slot == now.slot));
-        if limit.is_over() || behind.iter().all(|consumer| consumer.pid == 0) {
-            break behind;
-        }
-        make_durable(session, "drain").await?;
-        tokio::time::sleep(NUDGE_INTERVAL).await;
-    };
-    let error = |Consumer { slot, pid, .. }| {
-        let (problem, hint) = match pid {
-            0 => ("is not connected".to_owned(), "Start it, or drop the slot."),
-            _ => (
-                format!("did not confirm the latest changes within {} ms", source.options.limit_ms),
-                "Let it catch up, and make it confirm its position every second.",
-            ),
-        };
-        let message = format!("the consumer of replication slot \"{slot}\" {problem}");
-        (slot, StepError::timeout(Code::HandoverFailed, message).with_hint(hint))
-    };
-    Ok(behind.into_iter().map(error).collect())
-}
-
 /// Whether a slot of the subscriber only stands in for this consumer's, as a permanent slot of Patroni does.
 pub(super) fn is_placeholder(own: &Consumer, consumer: &Consumer) -> bool {
+    is_idle_twin(own, consumer) && consumer.pid != 0
+}
+
+fn is_idle_twin(own: &Consumer, consumer: &Consumer) -> bool {
     (&own.slot, &own.database, &own.plugin) == (&consumer.slot, &consumer.database, &consumer.plugin)
         && own.pid == 0
-        && consumer.pid != 0
+        && own.sessions.is_empty()
+}
+
+/// Whether the target's slot of this name may be dropped. A consumer that is down may belong to either slot.
+async fn is_replaceable(target: &Primary<'_>, session: &Session, consumer: &Consumer) -> Result<bool> {
+    let all = neighbors::consumers(session).await?;
+    let Some(own) = all.iter().find(|own| is_idle_twin(own, consumer)) else { return Ok(false) };
+    if consumer.pid != 0 || !consumer.sessions.is_empty() {
+        return Ok(true);
+    }
+    let end = make_durable(session, "position").await?;
+    Ok(!target.probe(own).await?.has_unread(end).await?)
 }
 
 /// Checks that the target can create the slot, and keeps it. `created` counts the slots that it needs.
@@ -199,7 +181,7 @@ async fn check(target: &Primary<'_>, consumer: &Consumer, lsn: u64, created: &mu
             format!("replication slot \"{slot}\" on node {} has changes that nothing has read", node.name);
         return Err(StepError::new(Code::HandoverFailed, message)
             .with_hint("An earlier switchover left it behind. Let a consumer read it there."));
-    } else if !neighbors::consumers(&session).await?.iter().any(|own| is_placeholder(own, consumer)) {
+    } else if !is_replaceable(target, &session, consumer).await? {
         let message = format!("node {} already uses a replication slot \"{slot}\"", node.name);
         return Err(
             StepError::new(Code::HandoverFailed, message).with_hint("Drop the one that is not needed.")

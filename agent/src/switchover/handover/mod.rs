@@ -5,6 +5,7 @@
 
 mod background;
 mod consumers;
+mod drain;
 mod large_objects;
 pub(super) mod overwrite;
 mod primary;
@@ -146,7 +147,8 @@ pub(super) async fn stop(source: &Primary<'_>, handover: &mut Handover) -> Resul
 }
 
 pub(super) async fn drain(source: &Primary<'_>, handover: &mut Handover) -> Result<()> {
-    for one in PARTICIPANTS {
+    // The consumers come first here, because their sessions can write until they are drained.
+    for one in PARTICIPANTS.into_iter().rev() {
         source.in_time(one.drain(source, handover)).await.map_err(|error| failed(one, error))?;
     }
     check_complete(source, handover).await

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pgleap_postgres::sql::{self, Session};
-use pgleap_proto::traffic::HandoverOptions;
+use pgleap_postgres::unread::Probe;
+use pgleap_proto::traffic::{Consumer, HandoverOptions};
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
@@ -39,6 +40,10 @@ impl Primary<'_> {
             format!("{}; SET statement_timeout = {}", sql::PRINTED_ALIKE, self.options.limit_ms.max(1));
         session.batch_execute(&settings).await.with_context(|| "could not prepare a session")?;
         Ok(session)
+    }
+
+    pub(super) async fn probe(&self, consumer: &Consumer) -> Result<Probe> {
+        Probe::open(self.view.node(), consumer, self.limit().left()).await
     }
 
     pub(super) fn saver(&self) -> Saver {

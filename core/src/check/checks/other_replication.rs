@@ -2,6 +2,7 @@
 
 use pgleap_common::quote::ident;
 use pgleap_proto::agent::DatabaseFacts;
+use pgleap_proto::handover::DEBEZIUM_HINT;
 use pgleap_proto::traffic::Consumer;
 
 use super::{Check, Method, Problem, Verdict, View, few};
@@ -31,6 +32,17 @@ fn run(view: &View<'_>) -> Verdict {
     for consumer in server.neighbors.iter().flat_map(|found| &found.consumers) {
         let database = server.databases.iter().find(|database| database.name == consumer.database);
         problems.extend(database.and_then(|database| of_all_tables(consumer, database)));
+        if consumer.is_debezium {
+            let message = format!(
+                "Debezium reads slot \"{}\", and cannot be handed over with its default settings",
+                consumer.slot
+            );
+            problems.push(Problem::note(
+                format!("database \"{}\"", consumer.database),
+                message,
+                DEBEZIUM_HINT,
+            ));
+        }
     }
     Some(problems)
 }
