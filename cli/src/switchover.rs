@@ -30,7 +30,7 @@ pub struct Switchover {
     ///
     /// materialized-views, new-databases: this data is not replicated.
     ///
-    /// consumers: leave the slots of logical consumers that are down or lagging on the source.
+    /// consumers: leave the slots of logical consumers with unread changes on the source.
     ///
     /// subscriptions: leave the subscriptions to other servers on the source.
     ///
@@ -47,6 +47,8 @@ pub struct Switchover {
     /// differing-rows: a validation found tables that differ.
     ///
     /// direct-clients: sessions bypass the poolers and will lose access, or no pooler is declared.
+    ///
+    /// direct-clients:ROLE, direct-clients:ROLE:APPLICATION: only these sessions will lose access.
     ///
     /// pooler-logins: the target would reject a pooler's login.
     ///

@@ -3,6 +3,7 @@
 
 use pgleap_common::units::count;
 use pgleap_core::apply_health::{CONFLICTS, DDL, Kind, LAG, Problem};
+use pgleap_core::check::DIRECT_CLIENT_PREFIX;
 use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::definitions::accept::PREFIX;
 use pgleap_core::format::blocker_lines;
@@ -224,7 +225,8 @@ pub fn acceptable() -> Vec<&'static str> {
 /// Rejects unknown values of `--accept`. The schema comparison checks those of single differences.
 pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
     let names = acceptable();
-    match accepted.iter().find(|name| !names.contains(&name.as_str()) && !name.starts_with(PREFIX)) {
+    let has_prefix = |name: &str| name.starts_with(PREFIX) || name.starts_with(DIRECT_CLIENT_PREFIX);
+    match accepted.iter().find(|name| !names.contains(&name.as_str()) && !has_prefix(name)) {
         None => Ok(()),
         Some(name) => {
             Err(Diagnostic::new(Code::InvalidAccept, format!("invalid value \"{name}\" for --accept"))

@@ -1,6 +1,6 @@
 //! Blockers of a switchover: changes for clients and for durability that the operator has to accept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -28,6 +28,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before clients that seem to be direct are checked again: a pooler may have closed a session between
 /// two replies.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// A blocker asks for its direct clients by name up to this length. All values of a request may have 300 bytes.
+const MAX_NAMES_BYTES: usize = 180;
 
 impl Api {
     /// The clients that would lose access, because no declared pooler redirects them.
@@ -36,9 +38,12 @@ impl Api {
         topology: &TrafficTopology,
         to: Side,
         source: &ServerFacts,
+        accepted: &[String],
     ) -> Result<Option<Blocker>, Diagnostic> {
         let declared = topology.poolers.len();
-        let first = direct_clients(source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
+        let mut first =
+            direct_clients(source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
+        first.retain(|group, _| declared == 0 || !group.is_named(accepted));
         let (from, address) = (to.other(), topology.address(to));
         let consent =
             |found: &BTreeMap<Group, usize>| direct_clients_blocker(found, declared, from, &address);
@@ -89,7 +94,15 @@ fn direct_clients_blocker(
             "Declare their pooler or a hook in the fleet file and apply it, or point them to \
              {address} yourself."
         ));
-    Some(blocker(error, Some(DIRECT_CLIENTS), items))
+    if poolers == 0 {
+        return Some(blocker(error, Some(DIRECT_CLIENTS), items));
+    }
+    let names = Vec::from_iter(BTreeSet::from_iter(found.keys().map(Group::accept)));
+    let error = error.with_hint(format!(
+        "The value {DIRECT_CLIENTS}:ROLE accepts the clients of one role, and \"--accept {DIRECT_CLIENTS}\" all clients."
+    ));
+    let all = blocker(error, Some(DIRECT_CLIENTS), items);
+    Some(if names.join(",").len() <= MAX_NAMES_BYTES { Blocker { accept: names, ..all } } else { all })
 }
 
 /// The logins of poolers that would fail after the switchover.
@@ -181,12 +194,32 @@ fn setting<'s>(server: &'s ServerFacts, name: &str) -> &'s str {
 
 #[cfg(test)]
 mod tests {
-    use pgleap_proto::agent::StandbyFacts;
+    use pgleap_proto::agent::{SessionFacts, StandbyFacts};
 
     use super::*;
 
     fn standby(sync_state: &str) -> StandbyFacts {
         StandbyFacts { sync_state: sync_state.into(), ..StandbyFacts::default() }
+    }
+
+    #[test]
+    fn few_direct_clients_are_asked_for_by_name() {
+        let needed = |clients: i32, poolers| {
+            let session = |pid| SessionFacts {
+                pid,
+                user: "bi".into(),
+                application: format!("job{pid}"),
+                ..SessionFacts::default()
+            };
+            let server =
+                ServerFacts { sessions: (0..clients).map(session).collect(), ..ServerFacts::default() };
+            direct_clients_blocker(&direct_clients(&server, &[], 0).unwrap(), poolers, Side::Old, "")
+                .unwrap()
+                .accept
+        };
+        assert_eq!(needed(2, 1), ["direct-clients:bi:job0", "direct-clients:bi:job1"]);
+        assert_eq!(needed(50, 1), [DIRECT_CLIENTS]);
+        assert_eq!(needed(2, 0), [DIRECT_CLIENTS]);
     }
 
     #[test]

@@ -139,7 +139,8 @@ impl Api {
             }
             let (mut consents, mut gap) = (Vec::new(), None);
             if is_open(DIRECT_CLIENTS) && !topology.swaps_ports() {
-                consents.extend(self.direct_clients(topology, to, &source).await?);
+                consents
+                    .extend(self.direct_clients(topology, to, &source, accepted.unwrap_or_default()).await?);
             }
             if is_open(POOLER_LOGINS) {
                 let logins = self.agents.logins(topology, to, &source).await;
@@ -214,6 +215,8 @@ impl Api {
     }
 }
 
+/// A reminder has the one value that accepts all of its kind.
 fn reminder(blocker: &Blocker) -> Reminder {
-    Reminder { accept: blocker.accept.join(","), message: blocker_lines(blocker).join("\n") }
+    let kind = blocker.accept.first().and_then(|value| value.split(':').next());
+    Reminder { accept: kind.unwrap_or_default().to_owned(), message: blocker_lines(blocker).join("\n") }
 }

@@ -8,6 +8,9 @@ use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
 /// The value of `--accept` for such clients.
 pub const DIRECT_CLIENTS: &str = "direct-clients";
 
+/// The beginning of the values that name some of them: `direct-clients:ROLE` or `direct-clients:ROLE:APPLICATION`.
+pub const DIRECT_CLIENT_PREFIX: &str = "direct-clients:";
+
 /// Younger sessions are ignored: the pooler and the server are not queried at the same instant, so the pooler
 /// may not list them.
 const MIN_SESSION_AGE_MS: u64 = 5_000;
@@ -23,7 +26,31 @@ pub struct Group {
     database: String,
 }
 
+/// A name that needs no quoting in a shell, and has no separator.
+fn word(name: &str) -> String {
+    if name.is_empty() {
+        "-".to_owned()
+    } else {
+        name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-")
+    }
+}
+
 impl Group {
+    /// The value of `--accept` for this role and application.
+    pub fn accept(&self) -> String {
+        format!("{DIRECT_CLIENT_PREFIX}{}:{}", word(&self.user), word(&self.application))
+    }
+
+    /// Whether one of these values of `--accept` names the group, as printed or with the original names.
+    pub fn is_named(&self, accepted: &[String]) -> bool {
+        let matches = |given: &str, name: &str| given == name || given == word(name);
+        let mut names = accepted.iter().filter_map(|value| value.strip_prefix(DIRECT_CLIENT_PREFIX));
+        names.any(|name| match name.split_once(':') {
+            Some((role, application)) => matches(role, &self.user) && matches(application, &self.application),
+            None => matches(name, &self.user),
+        })
+    }
+
     fn of(session: &SessionFacts) -> Group {
         Group {
             user: session.user.clone(),
@@ -45,8 +72,8 @@ impl fmt::Display for Group {
     }
 }
 
-/// Counts the client sessions that belong to no pooler, by group. None: a pooler cannot list its sessions,
-/// because it is a hook, is unreachable, or has an older agent.
+/// Counts the client sessions that belong to no pooler or logical consumer, by group. None: a pooler cannot list
+/// its sessions, because it is a hook, is unreachable, or has an older agent.
 pub fn direct_clients(
     server: &ServerFacts,
     poolers: &[PoolerFacts],
@@ -63,9 +90,13 @@ pub fn direct_clients(
         .filter(|session| pooled.contains(&session.pid))
         .map(|session| (session.user.as_str(), session.client_addr.as_str()))
         .collect();
+    let consumers = server.neighbors.iter().flat_map(|found| &found.consumers);
+    let of_consumers = BTreeSet::from_iter(consumers.flat_map(|consumer| &consumer.sessions));
     let is_direct = |session: &&SessionFacts| {
         let origin = (session.user.as_str(), session.client_addr.as_str());
-        !pooled.contains(&session.pid) && (session.age_ms >= MIN_SESSION_AGE_MS || !origins.contains(&origin))
+        !pooled.contains(&session.pid)
+            && !of_consumers.contains(&session.pid)
+            && (session.age_ms >= MIN_SESSION_AGE_MS || !origins.contains(&origin))
     };
     let mut groups = BTreeMap::new();
     for session in server.sessions.iter().filter(is_direct) {
@@ -77,6 +108,33 @@ pub fn direct_clients(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn value_names_a_role_or_one_of_its_applications() {
+        let group = |application: &str| {
+            Group::of(&SessionFacts {
+                user: "bi.eu".into(),
+                application: application.into(),
+                ..SessionFacts::default()
+            })
+        };
+        let groups = [group("Report 1.0: a,b"), group("psql"), group("")];
+        let named = |value: &str| groups.each_ref().map(|group| group.is_named(&[value.to_owned()]));
+        assert_eq!(groups[0].accept(), "direct-clients:bi-eu:Report-1-0--a-b");
+        for (at, group) in groups.iter().enumerate() {
+            assert_eq!(named(&group.accept()), [0, 1, 2].map(|other| other == at));
+        }
+        assert_eq!(named("direct-clients:bi.eu"), [true; 3]);
+        for value in [
+            "direct-clients:",
+            "direct-clients:bi",
+            "direct-clients:psql",
+            "direct-clients:app:psql",
+            "bi.eu",
+        ] {
+            assert_eq!(named(value), [false; 3], "{value}");
+        }
+    }
 
     #[test]
     fn sessions_of_no_pooler_are_direct() {

@@ -21,7 +21,7 @@ mod waivers;
 pub use checks::{TABLE, archives_nothing, files_needed};
 pub(crate) use cloning::Cloning;
 pub use describe::describe;
-pub use direct_clients::{DIRECT_CLIENTS, Group, direct_clients};
+pub use direct_clients::{DIRECT_CLIENT_PREFIX, DIRECT_CLIENTS, Group, direct_clients};
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
 pub use evaluate::{Check, Problem, Verdict, run, run_some};

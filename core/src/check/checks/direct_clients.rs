@@ -19,7 +19,7 @@ fn run(view: &View<'_>) -> Verdict {
     let Some(found) = direct_clients(server, &facts, poolers.len()) else { return Some(Vec::new()) };
     let subject = format!("node {} on {}", leader.spec.name, leader.spec.host);
     let groups: Vec<String> = found.iter().map(|(group, count)| format!("{count} of {group}")).collect();
-    let hint = "Add a [[cluster.pooler]] for what they connect through (PgBouncer, PgCat, PgDog or your own hook), or redirect them yourself. In that case, the switchover requires --accept direct-clients.";
+    let hint = "Add a [[cluster.pooler]] for what they connect through (PgBouncer, PgCat, PgDog or your own hook), or redirect them yourself. In that case, the switchover requires --accept direct-clients, or direct-clients:ROLE for each of their roles if a pooler is declared.";
     Some(match (poolers.is_empty(), groups.is_empty()) {
         (_, true) => Vec::new(),
         _ if view.cluster.swaps_ports() => Vec::new(),
