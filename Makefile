@@ -64,6 +64,7 @@ setup-addresses:
 
 setup-neighbors:
 	tests/setup/packages.sh default-jre-headless libpostgresql-jdbc-java postgresql-15-pgq3
+	tests/setup/debezium.sh
 
 setup-backups:
 	tests/setup/packages.sh barman curl pgbackrest
