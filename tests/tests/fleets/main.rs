@@ -34,6 +34,7 @@ mod copy;
 mod crash_matrix;
 mod databases;
 mod ddl;
+mod debezium;
 mod deletion_sites;
 mod deletions;
 mod early_failover;
