@@ -76,6 +76,7 @@ async fn refuses_the_defaults(scenario: &Scenario) -> Result<Vec<String>> {
     let settings = finding.cure.split(' ').skip_while(|word| !word.contains('='));
     let settings = Vec::from_iter(settings.take_while(|word| word.contains('=')).map(str::to_owned));
     ensure!(settings.iter().all(|one| include_str!("../../../docs/neighbors.md").contains(one.as_str())));
+    ensure!(finding.check == "other-replication" && !settings.is_empty(), "{finding:#?}");
     scenario.prepare_for_switchover().await?;
     // Once a minute, it does confirm its position.
     eventually("a dry run to be refused", LIMIT, || async {
