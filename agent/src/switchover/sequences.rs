@@ -233,7 +233,9 @@ pub(super) struct Writer {
     places: Vec<(usize, u32)>,
     /// Those that were set ahead, and will be set again.
     ahead: Vec<u32>,
-    definitions: Vec<SequenceState>,
+    /// The places of those that have fewer values here.
+    narrower: Vec<usize>,
+    definitions: BTreeMap<Key, SequenceState>,
     statement: Statement,
     /// Their positions, as this agent last set or read them. Values that triggers of the apply workers take
     /// meanwhile only leave a gap.
@@ -254,6 +256,7 @@ impl Writer {
     /// because DDL is arriving, that is left to [`Writer::settle`].
     pub async fn prepare(view: &View, database: &Database, listed: &[SequenceState]) -> Result<Writer> {
         let mut writer = Writer::read(view, database).await?;
+        writer.check_bounds(view, listed.iter().map(|state| (state, position(state))))?;
         match writer.find(view, database, listed) {
             Ok(()) => writer.set_ahead(database, listed).await?,
             Err(_) if has_recent_ddl(view, database).await? => writer.versions = None,
@@ -275,12 +278,16 @@ impl Writer {
                 (&sequences[..], sequences.iter().map(position).collect())
             }
             None if self.versions == Some(versions(database).await?) => {
+                let narrower =
+                    self.narrower.iter().filter_map(|at| Some((listed.get(*at)?, *positions.get(*at)?)));
+                self.check_bounds(view, narrower)?;
                 return self.set(database, positions).await;
             }
             None => (listed, positions.to_vec()),
         };
         let mut writer = Writer::read(view, database).await?;
         writer.find(view, database, listed)?;
+        writer.check_bounds(view, listed.iter().zip(positions.iter().copied()))?;
         writer.set(database, &positions).await
     }
 
@@ -296,11 +303,12 @@ impl Writer {
         let statement = database.session.prepare(sql).await.with_context(context)?;
         let known = listed.iter().map(|(oid, sequence)| (key(sequence), *oid)).collect();
         let positions = listed.iter().zip(&present).map(|((oid, _), position)| (*oid, *position)).collect();
-        let definitions = listed.into_iter().map(|(_, sequence)| sequence).collect();
+        let definitions = listed.into_iter().map(|(_, sequence)| (key(&sequence), sequence)).collect();
         Ok(Writer {
             known,
             places: Vec::new(),
             ahead: Vec::new(),
+            narrower: Vec::new(),
             definitions,
             statement,
             positions: Mutex::new(positions),
@@ -312,10 +320,13 @@ impl Writer {
         self.positions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Finds this database's sequences in the source's list. Fails unless both have the same definitions.
+    /// Finds this database's sequences in the source's list. Fails if there are [`differences`].
     fn find(&mut self, view: &View, database: &Database, listed: &[SequenceState]) -> Result<()> {
         let own = || listed.iter().enumerate().filter(|(_, state)| state.database == database.facts.database);
-        let found = differences(&Vec::from_iter(own().map(|(_, state)| state.clone())), &self.definitions);
+        let found = differences(
+            &Vec::from_iter(own().map(|(_, state)| state.clone())),
+            &Vec::from_iter(self.definitions.values().cloned()),
+        );
         if let Some(first) = found.first() {
             let message =
                 format!("the sequences of node {} differ from those of the publisher", view.node().name);
@@ -325,6 +336,33 @@ impl Writer {
                 .with_evidence(found));
         }
         self.places = own().filter_map(|(at, state)| Some((at, *self.known.get(&key(state))?))).collect();
+        let is_narrower = |state| self.definitions.get(&key(state)).is_some_and(|own| !includes(own, state));
+        self.narrower = own().filter(|(_, state)| is_narrower(*state)).map(|(at, _)| at).collect();
+        Ok(())
+    }
+
+    /// Fails if one of the source's sequences could not continue here from its position.
+    fn check_bounds<'a>(
+        &self,
+        view: &View,
+        source: impl Iterator<Item = (&'a SequenceState, Position)>,
+    ) -> Result<()> {
+        for (state, position) in source {
+            if let Some(own) = self.definitions.get(&key(state)).filter(|own| !fits(state, position, own)) {
+                let name = &view.node().name;
+                let message =
+                    format!("sequence {} has outgrown its range on node {name}", qualified_name(own));
+                return Err(StepError::new(Code::SequencesDiffer, message)
+                    .with_detail(format!(
+                        "It is at {} on the publisher, and node {name} allows {} to {}.",
+                        position.0, own.minimum, own.maximum
+                    ))
+                    .with_hint(
+                        "Widen the sequence and its columns on that node too, with \"pgleap ddl run\"; \
+                         see docs/maintenance.md.",
+                    ));
+            }
+        }
         Ok(())
     }
 
@@ -333,8 +371,9 @@ impl Writer {
         for &(at, oid) in &self.places {
             if let Some((state, wanted)) = listed.get(at).zip(wanted.get_mut(at))
                 && self.positions().get(&oid) != Some(wanted)
+                && let Some(&SequenceState { minimum, maximum, .. }) = self.definitions.get(&key(state))
             {
-                *wanted = position(&ahead(state));
+                *wanted = position(&ahead(&SequenceState { minimum, maximum, ..state.clone() }));
                 self.ahead.push(oid);
             }
         }
@@ -402,7 +441,7 @@ async fn has_recent_ddl(view: &View, database: &Database) -> Result<bool> {
 }
 
 /// Lists the differences between the sequences of two clusters: missing ones and other definitions, but not
-/// positions.
+/// positions, nor a range that was widened in one cluster.
 fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String> {
     let definition =
         |sequence: &SequenceState| SequenceState { last_value: 0, is_called: false, ..sequence.clone() };
@@ -414,7 +453,7 @@ fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String
     for (key, ours) in &source {
         match target.get(key) {
             None => found.push(format!("{} is missing on the subscriber", qualified_name(ours))),
-            Some(theirs) if theirs != ours => {
+            Some(theirs) if !is_compatible(ours, theirs) => {
                 found.push(format!(
                     "{} has {} instead of {}",
                     qualified_name(ours),
@@ -429,6 +468,23 @@ fn differences(source: &[SequenceState], target: &[SequenceState]) -> Vec<String
     found
         .extend(extra.map(|(_, theirs)| format!("{} exists only on the subscriber", qualified_name(theirs))));
     found
+}
+
+fn includes(wide: &SequenceState, narrow: &SequenceState) -> bool {
+    wide.minimum <= narrow.minimum && narrow.maximum <= wide.maximum
+}
+
+fn is_compatible(one: &SequenceState, other: &SequenceState) -> bool {
+    (includes(one, other) || includes(other, one))
+        && *one == SequenceState { minimum: one.minimum, maximum: one.maximum, ..other.clone() }
+}
+
+/// Whether the target can take the source's position, and has a next value if the source has one.
+fn fits(source: &SequenceState, (value, is_called): Position, target: &SequenceState) -> bool {
+    let allows =
+        |sequence: &SequenceState, value: i64| (sequence.minimum..=sequence.maximum).contains(&value);
+    let next = value.checked_add(source.increment).filter(|next| is_called && allows(source, *next));
+    allows(target, value) && (target.cycle || next.is_none_or(|next| allows(target, next)))
 }
 
 fn options(sequence: &SequenceState) -> String {
@@ -492,6 +548,17 @@ mod tests {
         assert!(other[0].contains("increment 2") && other[0].contains("instead of increment 1"), "{other:?}");
         assert!(differences(std::slice::from_ref(&one), &[])[0].contains("is missing"));
         assert!(differences(&[], &[one])[0].contains("only on"));
+    }
+
+    #[test]
+    fn a_narrower_sequence_serves_while_it_has_a_next_value() {
+        let (wide, narrow) = (sequence(1, 1, 99, 1), sequence(1, 1, 9, 1));
+        assert!(is_compatible(&wide, &narrow) && is_compatible(&narrow, &wide));
+        assert!(!is_compatible(&narrow, &SequenceState { minimum: 0, maximum: 5, ..narrow.clone() }));
+        assert!(fits(&wide, (8, true), &narrow) && fits(&wide, (9, false), &narrow));
+        assert!(!fits(&wide, (9, true), &narrow) && !fits(&wide, (10, false), &narrow));
+        assert!(fits(&narrow, (9, true), &narrow) && fits(&narrow, (9, true), &wide));
+        assert!(!fits(&sequence(-2, -99, -1, -1), (-8, true), &sequence(-2, -9, -1, -1)));
     }
 
     #[test]

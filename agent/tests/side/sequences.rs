@@ -98,12 +98,12 @@ fn more_sequences_than_one_batch_are_copied_exactly() {
 fn switchover_refuses_differing_sequence_definitions() {
     scenario("sequences::switchover_refuses_differing_sequence_definitions", async || {
         let pair = Pair::new(15, 18).await;
-        pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded MAXVALUE 31");
+        pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded CACHE 31");
         let token = pair.token();
         let error = pair.arm(&token, Side::Old).await.unwrap_err();
         assert!(error.is(Code::SequencesDiffer), "{error}");
-        assert!(error.detail.contains("\"bounded\"") && error.detail.contains("maximum 31"), "{error}");
-        pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded MAXVALUE 30");
+        assert!(error.detail.contains("\"bounded\"") && error.detail.contains("cache 31"), "{error}");
+        pair.new.sql("app", "SET transaction_read_only = off; ALTER SEQUENCE bounded CACHE 1");
         let token = pair.token();
         pair.old.sql("app", "SELECT nextval('t_id_seq'), nextval('full_up')");
         pair.arm(&token, Side::Old).await.unwrap();
