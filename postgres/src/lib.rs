@@ -14,6 +14,7 @@ pub mod large_objects;
 pub mod lease;
 pub mod neighbors;
 pub mod pgoutput;
+pub mod ranges;
 pub mod relations;
 pub mod run_as;
 mod server;

@@ -97,6 +97,7 @@ codes! {
     CheckSameHosts = 1032,
     CheckCopy = 1033,
     CheckUntestedMajor = 1034,
+    CheckKeyRanges = 1035,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,
@@ -281,6 +282,7 @@ codes! {
     MigrationDelayed = 3122,
     TaskFailing = 3123,
     DdlNotResolved = 3124,
+    SubscriberRangeLow = 3125,
     MaintenanceInProgress = 3126,
     MaintenanceFailed = 3127,
     // Failover

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use pgleap_common::tls::Peer;
 use pgleap_postgres::lease::{Lease, lease};
 use pgleap_postgres::sql::{self, Session};
-use pgleap_postgres::{large_objects, neighbors, shared, unlogged};
+use pgleap_postgres::{large_objects, neighbors, ranges, shared, unlogged};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::handover_source_server::HandoverSource;
 use pgleap_proto::traffic::{
-    ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RowBatch, SchemaReply,
-    SchemaRequest, SourceRequest, SubscriptionsReply, UnloggedRowsRequest,
+    ConsumersReply, LargeObjectPart, LargeObjectVersionsReply, LargeObjectsRequest, RangesReply,
+    RangesRequest, RowBatch, SchemaReply, SchemaRequest, SourceRequest, SubscriptionsReply,
+    UnloggedRowsRequest,
 };
 use pgleap_system::error::{Code, StepError, WithContext};
 use tokio::sync::mpsc;
@@ -78,6 +79,21 @@ impl HandoverSource for HandoverService {
         let subscriptions = neighbors::definitions(&session).await.map_err(failed)?;
         session.release();
         Ok(Response::new(SubscriptionsReply { subscriptions }))
+    }
+
+    async fn ranges(&self, request: Request<RangesRequest>) -> Result<Response<RangesReply>, Status> {
+        let peer = agent(&request, "read the ranges of keys")?;
+        let RangesRequest { source, known_digest, wanted } = request.into_inner();
+        let source = source.unwrap_or_default();
+        let session = sql::connect(&self.node(&peer, &source)?, &source.database).await.map_err(failed)?;
+        let digest = ranges::digest(&session).await.map_err(failed)?;
+        let allowed = if digest == known_digest {
+            Vec::new()
+        } else {
+            ranges::allowed(&session).await.map_err(failed)?
+        };
+        let used = ranges::used(&session, &wanted).await.map_err(failed)?;
+        Ok(Response::new(RangesReply { digest, allowed, used }))
     }
 
     async fn large_object_versions(

@@ -52,6 +52,14 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
             format!("hazard to replication: {subject}"),
             format!("On the {writer} cluster: {}.", condition.hint.trim_end_matches('.')),
         ),
+        Code::SubscriberRangeLow => (
+            format!("{subject} is outgrowing its narrower range on {name}: {cause}"),
+            format!(
+                "Beyond that range, the {} cluster cannot take over. Widen it there too with \"pgleap ddl run {}\", \
+                 or end the operation before then; see docs/maintenance.md.",
+                follower.side, follower.cluster
+            ),
+        ),
         Code::ReplicationGap => (
             format!("replication to {name} has a gap, so its tables are being compared: {subject}"),
             WAIT.into(),

@@ -13,7 +13,7 @@ use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 /// These need only what every role can read.
 const ANY_ROLE: &str = "old-major minor-faults reindex wal-level slots senders way-back wal-retention throughput databases replica-identity \
     generated-columns row-security search-path prepared-transactions restrictions column-types pg-upgrade unlogged-tables \
-    unlogged-references large-objects materialized-views sequences replica-triggers apply-privileges event-triggers locale untested-major";
+    unlogged-references large-objects materialized-views sequences key-ranges replica-triggers apply-privileges event-triggers locale untested-major";
 const SUPERUSER: &str =
     "connections pending-restart long-transactions subscriptions other-replication schedulers";
 /// These can find problems on the primary, but need other hosts to pass.

@@ -141,7 +141,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 26] = [
+const INFORMATIONAL_CHECKS: [&str; 27] = [
     "apply-privileges",
     "archiving",
     "certificates",
@@ -153,6 +153,7 @@ const INFORMATIONAL_CHECKS: [&str; 26] = [
     "event-triggers",
     "failover-slots",
     "forecast",
+    "key-ranges",
     "large-objects",
     "latest-minor",
     "materialized-views",

@@ -96,6 +96,8 @@ pub const MAINTENANCE: Spec = Spec { is_long: true, ..every("maintenance", 500, 
 pub const APPLY_LOCKS: Spec = every("apply-locks", 2_000, &[EarlySubscriber]);
 pub const COUNTERS: Spec =
     Spec { code: HANDOVER, is_long: true, ..outside_pause("counters", 10_000, SUBSCRIBERS) };
+pub const RANGES: Spec =
+    Spec { is_long: true, is_optional: true, ..outside_pause("ranges", 30_000, PRIMARIES) };
 pub const RESYNC: Spec = Spec { is_long: true, ..outside_pause("resync", 500, SUBSCRIBERS) };
 pub const COMPARE: Spec = Spec { is_long: true, ..outside_pause("compare", 1_000, &[Subscriber]) };
 pub const GAPS: Spec = Spec { is_long: true, ..every("gaps", 2_000, &[Subscriber]) };

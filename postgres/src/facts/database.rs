@@ -116,6 +116,8 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;
     facts.event_triggers = names(session, EVENT_TRIGGERS).await?;
+    (facts.overflowing_keys, facts.unreadable_sequences) = crate::ranges::overflowing(session).await?;
+    facts.overflowing_keys.truncate(MAX_LISTED);
     facts.collations = collations(session).await?;
     facts.publications = names(session, PUBLICATIONS).await?;
     facts.refusals = refusals::find(session, session.version().0).await?;

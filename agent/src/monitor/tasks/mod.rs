@@ -14,6 +14,7 @@ mod maintenance;
 mod migration;
 pub(super) mod own_slots;
 mod promotion;
+mod ranges;
 pub mod resync;
 mod sample;
 mod schema_copies;
@@ -44,6 +45,7 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     node.repeat(&table::MAINTENANCE, maintenance::round);
     node.spawn(&table::APPLY_LOCKS, apply_locks::Stalls::new);
     node.spawn(&table::COUNTERS, counters::Lead::new);
+    node.spawn(&table::RANGES, ranges::Watch::new);
     node.repeat(&table::RESYNC, resync::copy);
     node.repeat(&table::COMPARE, resync::compare);
     node.repeat(&table::GAPS, gaps::repair);

@@ -36,6 +36,7 @@ mod files;
 mod forecast;
 mod generated_columns;
 mod install_user;
+mod key_ranges;
 mod large_objects;
 mod latest_minor;
 mod leftovers;
@@ -163,6 +164,7 @@ pub static TABLE: &[Check] = &[
     large_objects::CHECK,
     materialized_views::CHECK,
     sequences::CHECK,
+    key_ranges::CHECK,
     replica_triggers::CHECK,
     apply_privileges::CHECK,
     event_triggers::CHECK,
