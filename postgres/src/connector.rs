@@ -2,18 +2,20 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use postgres_protocol::message::frontend;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
+use tokio_postgres::Config;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Config, NoTls};
 
+use crate::encoding;
 use crate::sql::Session;
 use crate::{LocalHost, Server};
 
@@ -58,41 +60,61 @@ impl<'a> Connector<'a> {
         Ok(Connector { node, database, host, port: host.port() })
     }
 
-    pub async fn session(&self) -> Result<Session> {
+    fn path(&self) -> PathBuf {
+        self.host.socket_dir().join(format!(".s.PGSQL.{}", self.port))
+    }
+
+    async fn connect(&self) -> Result<UnixStream> {
+        let socket = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(self.path())).await;
+        socket.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| self.error(&cause))
+    }
+
+    async fn log_in(&self) -> Result<Session> {
         let mut config = Config::new();
-        config
-            .host_path(self.host.socket_dir())
-            .port(self.port.try_into().map_err(|cause| self.error(&cause))?)
-            .user(&self.node.superuser)
-            .dbname(self.database)
-            .application_name("pgleap")
-            .connect_timeout(CONNECT_TIMEOUT);
-        let session = Session::open(&config, NoTls).await.map_err(|cause| self.error(&cause))?;
+        config.user(&self.node.superuser).dbname(self.database).application_name("pgleap");
+        Session::open_local(&config, self.connect().await?, self.path())
+            .await
+            .map_err(|cause| self.error(&cause))
+    }
+
+    pub async fn session(&self) -> Result<Session> {
+        let mut session = self.log_in().await?;
         // Unlike parameters of the login, SET leaves the server's own values in pg_settings.reset_val.
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
         );
         session.batch_execute(&set).await.map_err(|cause| self.error(&cause))?;
+        session.use_database_encoding().await.map_err(|cause| self.error(&cause))?;
         Ok(session)
     }
 
     /// Logs in with further settings and sends the commands, without waiting for a response.
     pub async fn socket(&self, more: &[(&str, &str)], commands: &[&str]) -> Result<UnixStream> {
+        // A name that is not Unicode can be written only in the database's encoding.
+        let session = match commands.iter().any(|command| encoding::has_escapes(command)) {
+            true => Some(Box::pin(self.session()).await?),
+            false => None,
+        };
+        let charset = session.as_ref().map(Session::charset).unwrap_or_default();
         let mut parameters = vec![
             ("user", self.node.superuser.as_str()),
             ("database", self.database),
-            ("client_encoding", "UTF8"),
+            ("client_encoding", session.as_ref().map_or("UTF8", Session::client_encoding)),
         ];
         for setting in settings(PgVersion(self.node.major)) {
             parameters.push(setting);
         }
         parameters.extend(more);
+        let mut socket = self.connect().await?;
         let send = async {
             let mut messages = BytesMut::new();
             frontend::startup_message(parameters, &mut messages)?;
-            commands.iter().try_for_each(|command| frontend::query(command, &mut messages))?;
-            let mut socket =
-                UnixStream::connect(self.host.socket_dir().join(format!(".s.PGSQL.{}", self.port))).await?;
+            for command in commands {
+                let command = charset.encode(command).map_err(|_| ErrorKind::InvalidInput)?;
+                messages.put_u8(b'Q');
+                messages.put_i32(i32::try_from(command.len() + 5).map_err(io::Error::other)?);
+                messages.put_slice(std::ffi::CString::new(command)?.as_bytes_with_nul());
+            }
             socket.write_all(&messages).await.map(|()| socket)
         };
         send.await.map_err(|cause| self.error(&cause))

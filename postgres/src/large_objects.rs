@@ -30,7 +30,8 @@ macro_rules! version {
 const DESCRIBE: &str = concat!(
     "SELECT m.oid, ",
     version!(),
-    ", sha256(convert_to(attributes, 'UTF8') || coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' \
+    ", sha256(convert_to(attributes, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' \
+         ELSE 'UTF8' END::name) || coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' \
        ORDER BY pageno) \
          FROM pg_largeobject WHERE loid = m.oid), '')), attributes",
     objects!(),

@@ -12,7 +12,6 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 use tokio::time::Instant;
-use tokio_postgres::NoTls;
 
 use crate::sql::{self, Session};
 use crate::{Server, ServerId};
@@ -131,7 +130,7 @@ impl Drop for Lease {
         runtime.spawn(async move {
             // Ignores errors, since the caller is gone. At the latest, the statement ends when
             // the session is closed below.
-            let _ = session.cancel_token().cancel_query(NoTls).await;
+            session.cancel().await;
         });
     }
 }

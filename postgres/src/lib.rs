@@ -5,6 +5,7 @@ pub mod collations;
 mod connector;
 pub mod counters;
 pub mod ddl;
+pub mod encoding;
 pub mod extensions;
 pub mod facts;
 pub mod hazards;

@@ -3,6 +3,8 @@
 use bytes::{Buf, TryGetError};
 use pgleap_proto::Lsn;
 
+use crate::encoding::Charset;
+
 /// A message ended too early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid pgoutput message")]
@@ -76,16 +78,16 @@ pub enum Cell<'m> {
 }
 
 /// Parses one message.
-pub fn parse(mut message: &[u8]) -> Parsed<Message<'_>> {
+pub fn parse<'m>(mut message: &'m [u8], charset: &Charset) -> Parsed<Message<'m>> {
     let message = &mut message;
     Ok(match message.try_get_u8()? {
         b'B' => Message::Begin(Lsn(message.try_get_u64()?)),
         b'R' => Message::Relation(Relation {
             oid: message.try_get_u32()?,
-            schema: text(message)?,
-            name: text(message)?,
+            schema: text(message, charset)?,
+            name: text(message, charset)?,
             identity: message.try_get_u8()?,
-            columns: (0..message.try_get_u16()?).map(|_| column(message)).collect::<Parsed<_>>()?,
+            columns: (0..message.try_get_u16()?).map(|_| column(message, charset)).collect::<Parsed<_>>()?,
         }),
         kind @ (b'I' | b'U' | b'D') => Message::Change {
             relation: message.try_get_u32()?,
@@ -101,17 +103,17 @@ pub fn parse(mut message: &[u8]) -> Parsed<Message<'_>> {
     })
 }
 
-fn column(message: &mut &[u8]) -> Parsed<Column> {
+fn column(message: &mut &[u8], charset: &Charset) -> Parsed<Column> {
     let (flags, name, type_oid, _modifier) =
-        (message.try_get_u8()?, text(message)?, message.try_get_u32()?, message.try_get_u32()?);
+        (message.try_get_u8()?, text(message, charset)?, message.try_get_u32()?, message.try_get_u32()?);
     Ok(Column { name, type_oid, is_in_identity: flags & 1 == 1 })
 }
 
-fn text(message: &mut &[u8]) -> Parsed<String> {
+fn text(message: &mut &[u8], charset: &Charset) -> Parsed<String> {
     let end = message.iter().position(|byte| *byte == 0).ok_or(Malformed)?;
     let text = message.split_off(..end).ok_or(Malformed)?;
     message.try_get_u8()?;
-    String::from_utf8(text.to_vec()).map_err(|_| Malformed)
+    Ok(charset.decode(text))
 }
 
 fn row<'m>(message: &mut &'m [u8]) -> Parsed<Vec<Cell<'m>>> {

@@ -2,18 +2,23 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use pgleap_common::pg_version::PgVersion;
 
 use crate::Server;
+use crate::encoding::Charset;
+use crate::encoding::stream::Converting;
 pub use pgleap_common::quote::{ident, literal};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Config, Row, Socket, Statement};
+use tokio_postgres::{Client, Config, Connection, NoTls, Row, Socket, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use pgleap_system::error::{Result, StepError, WithContext};
@@ -37,6 +42,12 @@ pub struct Session {
     _closed: DropGuard,
     prepared: Mutex<HashMap<String, Statement>>,
     version: PgVersion,
+    /// The database's.
+    encoding: String,
+    /// `None`: the server converts to UTF-8.
+    charset: Option<Charset>,
+    /// Of a server on this host.
+    socket: Option<PathBuf>,
 }
 
 impl Session {
@@ -45,12 +56,69 @@ impl Session {
         config: &Config,
         tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
     ) -> Result<Session, tokio_postgres::Error> {
-        let (client, connection) = config.connect(tls).await?;
+        Ok(Session::new(config.connect(tls).await?, None))
+    }
+
+    /// Logs in over a socket that is connected to this path.
+    pub(crate) async fn open_local(
+        config: &Config,
+        socket: UnixStream,
+        path: PathBuf,
+    ) -> Result<Session, tokio_postgres::Error> {
+        Ok(Session::new(config.connect_raw(Converting::new(socket), NoTls).await?, Some(path)))
+    }
+
+    fn new<S, T>((client, connection): (Client, Connection<S, T>), socket: Option<PathBuf>) -> Session
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let encoding = connection.parameter("server_encoding").unwrap_or("UTF8").to_owned();
         let version =
             connection.parameter("server_version").and_then(PgVersion::parse).unwrap_or(PgVersion(0));
         let closed = CancellationToken::new();
         tokio::spawn(drive(connection, closed.clone()));
-        Ok(Session { client, _closed: closed.drop_guard(), prepared: Mutex::default(), version })
+        Session {
+            client,
+            _closed: closed.drop_guard(),
+            prepared: Mutex::default(),
+            version,
+            encoding,
+            charset: None,
+            socket,
+        }
+    }
+
+    /// For a local session: stops the server from converting text. See [`crate::encoding`].
+    pub(crate) async fn use_database_encoding(&mut self) -> Result<(), tokio_postgres::Error> {
+        if self.encoding == "UTF8" {
+            return Ok(());
+        }
+        self.charset = match Charset::load(&self.client, &self.encoding).await {
+            // A database without PL/pgSQL cannot be replicated, but has to be inspected.
+            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_OBJECT) => None,
+            charset => Some(charset?),
+        };
+        self.batch_execute(&format!("SET client_encoding = {}", literal(self.client_encoding()))).await
+    }
+
+    /// The encoding with which the session has begun.
+    pub fn client_encoding(&self) -> &str {
+        if self.charset.is_some() { &self.encoding } else { "UTF8" }
+    }
+
+    /// For the text in the data of `COPY` and of logical decoding. Other text is converted automatically.
+    pub fn charset(&self) -> Charset {
+        self.charset.clone().unwrap_or_default()
+    }
+
+    /// Cancels the running statement of a local session, if possible.
+    pub async fn cancel(&self) {
+        if let Some(path) = &self.socket
+            && let Ok(socket) = UnixStream::connect(path).await
+        {
+            let _ = self.cancel_token().cancel_query_raw(socket, NoTls).await;
+        }
     }
 
     /// The server's major version.
@@ -181,6 +249,12 @@ pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Res
         found.extend((schemas.with_context(context)? > 0).then(|| row.get(0)));
     }
     Ok(found)
+}
+
+/// The first characters of `pg_stat_activity.query`. The server cannot count them if they are in another database's
+/// encoding.
+pub fn query_text(bytes: &[u8], length: usize) -> String {
+    String::from_utf8_lossy(bytes).chars().take(length).collect()
 }
 
 /// Reads a `pg_lsn` column, which the query must select as text (`lsn::text`). NULL becomes [`Lsn::INVALID`].

@@ -85,8 +85,8 @@ pub async fn read(session: &Session, table: &UnloggedTable) -> Result<Contents> 
     let (mut bytes, mut batch_end) = (0, 0);
     while let Some(line) = lines.try_next().await.with_context(context)? {
         // Apart from backslashes, this is the syntax of a record.
-        let line = str::from_utf8(&line).with_context(context)?;
-        let row = format!("({})", line.strip_suffix('\n').unwrap_or(line).replace('\\', "\\\\"));
+        let line = session.charset().decode(&line);
+        let row = format!("({})", line.strip_suffix('\n').unwrap_or(&line).replace('\\', "\\\\"));
         let hash = blake3::hash(row.as_bytes()).as_bytes().first_chunk().copied().unwrap_or_default();
         contents.digest = contents.digest.wrapping_add(u64::from_le_bytes(hash));
         bytes += row.len();

@@ -59,7 +59,9 @@ impl Wire {
             ("application_name", "pgleap_prefetch"),
             ("wal_sender_timeout", "60s"),
         ];
-        Wire::start(node, database, &settings, commands).await
+        let any_bytes = "SELECT set_config('client_encoding', 'SQL_ASCII', false) \
+            WHERE getdatabaseencoding() = 'SQL_ASCII'";
+        Wire::start(node, database, &settings, &[&[any_bytes], commands].concat()).await
     }
 
     /// Connects with these settings, and sends the commands.

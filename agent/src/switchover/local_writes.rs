@@ -41,7 +41,7 @@ pub(super) use other_origins;
 macro_rules! with_changes {
     ($columns:literal, $kinds:literal) => {
         concat!(
-            "WITH others AS @materialized() (SELECT convert_to(roname, 'UTF8') || decode('00', 'hex') AS name \
+            "WITH others AS @materialized() (SELECT textsend(roname) || decode('00', 'hex') AS name \
                FROM ",
             $crate::switchover::local_writes::other_origins!(),
             "), \

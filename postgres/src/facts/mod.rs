@@ -18,7 +18,7 @@ use tokio_postgres::Row;
 use self::writes::Counters;
 use crate::Server;
 use crate::neighbors;
-use crate::sql::Session;
+use crate::sql::{self, Session};
 
 /// Number of databases to read at the same time.
 const PARALLEL_DATABASES: usize = 4;
@@ -220,7 +220,8 @@ fn prepared(row: &Row) -> PreparedFacts {
 /// for autovacuum's transactions.
 const TRANSACTIONS: &str = "\
 SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''),
-       greatest(extract(epoch FROM now() - xact_start), 0)::bigint, left(coalesce(query, ''), 200)
+       greatest(extract(epoch FROM now() - xact_start), 0)::bigint,
+       convert_to(coalesce(query, ''), 'SQL_ASCII')
 FROM pg_catalog.pg_stat_activity
 WHERE xact_start IS NOT NULL AND pid <> pg_backend_pid() AND backend_type <> 'walsender'
 ORDER BY xact_start LIMIT 100";
@@ -232,7 +233,7 @@ fn transaction(row: &Row) -> TransactionFacts {
         user: row.get(2),
         application: row.get(3),
         age_seconds: row.get::<_, i64>(4).unsigned_abs(),
-        query: statement(row.get(5)),
+        query: statement(&sql::query_text(row.get(5), 200)),
     }
 }
 

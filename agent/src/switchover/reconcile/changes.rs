@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use pgleap_postgres::encoding::Charset;
 use pgleap_postgres::pgoutput::{self, Cell, Malformed, Message, Parsed, Relation};
 use pgleap_proto::agent::{OfferedRow, OfferedTable, OfferedValue};
 
@@ -16,6 +17,7 @@ type Cells = Vec<Option<OfferedValue>>;
 /// The result of all messages so far.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
+    charset: Charset,
     tables: Vec<Table>,
     /// Index of a table in `tables`, by its oid.
     at: HashMap<u32, usize>,
@@ -32,13 +34,18 @@ struct Table {
 }
 
 impl Changes {
+    pub fn new(charset: Charset) -> Changes {
+        Changes { charset, ..Changes::default() }
+    }
+
     /// Applies the next message.
     pub fn take(&mut self, message: &[u8]) -> Parsed<()> {
-        match pgoutput::parse(message)? {
+        match pgoutput::parse(message, &self.charset)? {
             Message::Relation(relation) => self.relation(relation),
             Message::Change { relation, is_insert, old, new } => {
+                let [old, new] = [old, new].map(|row| row.map(|row| cells(row, &self.charset)));
                 let table = self.table(relation)?;
-                match (old.map(cells), new.map(cells)) {
+                match (old, new) {
                     (_, Some(new)) if is_insert => {
                         table.add(new.into_iter().map(Option::unwrap_or_default).collect())
                     }
@@ -146,11 +153,11 @@ impl Table {
     }
 }
 
-fn cells(row: Vec<Cell<'_>>) -> Cells {
+fn cells(row: Vec<Cell<'_>>, charset: &Charset) -> Cells {
     let cell = |cell| match cell {
         Cell::Null => Some(OfferedValue { text: None }),
         Cell::Unchanged => None,
-        Cell::Text(text) => Some(OfferedValue { text: Some(text.to_vec()) }),
+        Cell::Text(text) => Some(OfferedValue { text: Some(charset.decode(text).into_bytes()) }),
     };
     row.into_iter().map(cell).collect()
 }

@@ -126,7 +126,7 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
     let messages = session.query_raw(&session.expand(CHANGES), parameters).await.with_context(context)?;
     let mut messages = pin!(messages);
-    let (mut changes, mut bytes) = (Changes::default(), 0);
+    let (mut changes, mut bytes) = (Changes::new(session.charset()), 0);
     while let Some(row) = messages.try_next().await.with_context(context)? {
         let message: &[u8] = row.get(0);
         bytes += message.len();

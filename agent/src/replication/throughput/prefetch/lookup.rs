@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use pgleap_postgres::encoding::Charset;
 use pgleap_postgres::pgoutput::{Cell, Relation};
 use pgleap_postgres::run_as::read;
 use pgleap_postgres::sql::{self, Session, ident, literal};
@@ -72,7 +73,7 @@ impl Lookup {
                     && *is_wanted
                     && text.len() <= MAX_VALUE_BYTES
                 {
-                    fields.insert(format!("{prefix}{attnum}"), String::from_utf8_lossy(text).into());
+                    fields.insert(format!("{prefix}{attnum}"), Charset::default().decode(text).into());
                 }
             }
             if *is_toastable && key.is_some() && new.and_then(|row| row.get(at)) != Some(&Cell::Unchanged) {

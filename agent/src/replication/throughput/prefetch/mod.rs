@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{try_join_all, try_join3};
 use pgleap_common::unsplit;
+use pgleap_postgres::encoding::Charset;
 use pgleap_postgres::pgoutput::{self, Message, Relation};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
@@ -177,7 +178,9 @@ impl Prefetch<'_> {
                 return replication.reply(next).map(drop);
             };
             for message in &next.messages {
-                match pgoutput::parse(message).with_context(|| "could not parse a change")? {
+                match pgoutput::parse(message, &Charset::default())
+                    .with_context(|| "could not parse a change")?
+                {
                     Message::Begin(lsn) => commit = lsn,
                     Message::Relation(relation) => {
                         drop(tables.known.insert(relation.oid, (relation, None, Instant::now())))

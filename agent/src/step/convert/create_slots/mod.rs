@@ -22,7 +22,6 @@ use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 use tokio::time::{Instant, interval};
-use tokio_postgres::NoTls;
 
 use crate::replication::wal_guard::{self, OwnSlot};
 use crate::step::{Probe, Step};
@@ -196,7 +195,7 @@ impl CreateSlotsStep {
                 () = tokio::time::sleep_until(deadline) => {
                     let waited = blockers::read(primary, pid).await.unwrap_or_default();
                     // The server drops a slot whose creation was cancelled (slot.c, RS_EPHEMERAL).
-                    let _ = session.cancel_token().cancel_query(NoTls).await;
+                    session.cancel().await;
                     let _ = create.await;
                     return Err(blockers::timed_out(wanted, self.0.timeout_ms, &waited));
                 }
