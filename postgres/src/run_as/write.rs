@@ -31,7 +31,7 @@ const XIDS: &str = "SELECT pg_catalog.count(l.transactionid) FROM pg_catalog.pg_
 
 /// The query of a cursor `WITH HOLD` runs at the commit. Temporary tables and types hide those of the catalog, and
 /// a `SET` outlasts the function.
-const CLEAN_UP: &str = "CLOSE ALL; DISCARD TEMP; SET search_path = ''; SET client_encoding = 'UTF8'";
+const CLEAN_UP: &str = "CLOSE ALL; DISCARD TEMP; SET search_path = ''";
 
 /// Runs the statement for each row, in the open transaction. Returns the values of its only column, which is text.
 /// Closes all cursors of the session and drops its temporary objects.
@@ -62,7 +62,9 @@ pub async fn try_run(
     session.forget_prepared();
     let call = "SELECT * FROM pg_temp.pgleap_write($1, $2) AS r(value text)";
     let results = session.query(call, &[&statement, &rows]).await?;
-    session.batch_execute(CLEAN_UP).await?;
+    session
+        .batch_execute(&format!("{CLEAN_UP}; SET client_encoding = '{}'", session.client_encoding()))
+        .await?;
     Ok(results.iter().map(|row| row.get(0)).collect())
 }
 

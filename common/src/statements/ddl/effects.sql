@@ -173,10 +173,15 @@ BEGIN
     ));
 END $$;
 
--- The same in every encoding.
-CREATE FUNCTION {schema}.digest(value text) RETURNS text LANGUAGE sql STABLE AS $$
-  SELECT md5(convert_to(value, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END::name))
-$$;
+-- The same in every encoding, unless Unicode lacks one of the characters.
+CREATE FUNCTION {schema}.digest(value text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  IF getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') THEN RETURN md5(value); END IF;
+  BEGIN
+    RETURN md5(convert_to(value, 'UTF8'));
+  EXCEPTION WHEN untranslatable_character THEN RETURN md5(value);
+  END;
+END $$;
 
 -- MAINTAIN exists from version 17 on, where it is part of ALL.
 CREATE FUNCTION {schema}.privileges(acl aclitem[]) RETURNS text LANGUAGE plpgsql STABLE AS $$
