@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::event_triggers::REPLICA_MODE;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use postgres_protocol::message::frontend;
@@ -21,6 +22,10 @@ use crate::{LocalHost, Server};
 
 /// The socket is local, so this limit matters only for a hung server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A session stays in replica mode only where that keeps [users' event triggers](REPLICA_MODE) from firing.
+const LEAVE_REPLICA_MODE: &str = "SELECT set_config('session_replication_role', 'origin', false) \
+    WHERE NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname !~ '^!?pgleap_')";
 
 /// These override the defaults of the role and of the database, whose owner may have chosen them.
 fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -69,21 +74,27 @@ impl<'a> Connector<'a> {
         socket.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| self.error(&cause))
     }
 
-    async fn log_in(&self) -> Result<Session> {
+    async fn log_in(&self, options: &str) -> Result<Session> {
         let mut config = Config::new();
-        config.user(&self.node.superuser).dbname(self.database).application_name("pgleap");
+        config.user(&self.node.superuser).dbname(self.database).application_name("pgleap").options(options);
         Session::open_local(&config, self.connect().await?, self.path())
             .await
             .map_err(|cause| self.error(&cause))
     }
 
     pub async fn session(&self) -> Result<Session> {
-        let mut session = self.log_in().await?;
+        let (mut session, mode) = match self.log_in(REPLICA_MODE).await {
+            // `check` explains a role that is not a superuser.
+            Err(error) if error.has_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                (self.log_in("").await?, "")
+            }
+            session => (session?, LEAVE_REPLICA_MODE),
+        };
         // Unlike parameters of the login, SET leaves the server's own values in pg_settings.reset_val.
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
         );
-        session.batch_execute(&set).await.map_err(|cause| self.error(&cause))?;
+        session.batch_execute(&(set + mode)).await.map_err(|cause| self.error(&cause))?;
         session.use_database_encoding().await.map_err(|cause| self.error(&cause))?;
         Ok(session)
     }
@@ -99,6 +110,7 @@ impl<'a> Connector<'a> {
         let mut parameters = vec![
             ("user", self.node.superuser.as_str()),
             ("database", self.database),
+            ("options", REPLICA_MODE),
             ("client_encoding", session.as_ref().map_or("UTF8", Session::client_encoding)),
         ];
         for setting in settings(PgVersion(self.node.major)) {

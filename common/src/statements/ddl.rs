@@ -99,6 +99,9 @@ const START_TAGS: &str =
 /// A regular expression for an identifier in the outline of a statement (`ddl/text.sql`).
 const IDENTIFIER: &str = r#"(?:"_*"|(?:[\w$]|[^[:ascii:]])+)"#;
 
+/// False as soon as the removal of the operation's objects has begun.
+const IS_INSTALLED: &str = "EXISTS (SELECT FROM pg_event_trigger WHERE evtname::text = '!' || {schema_name})";
+
 /// What happens to DDL on the publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
@@ -150,6 +153,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     let setting = |name| format!("'{name}', pg_catalog.current_setting('{name}', true)");
     script
         .replace("{list_tables}", include_str!("ddl/list.sql").trim_end())
+        .replace("{mute_event_triggers}", &super::event_triggers::mute_if(IS_INSTALLED))
         .replace("{settings}", SETTINGS)
         .replace("{portable}", PORTABLE)
         .replace(

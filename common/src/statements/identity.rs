@@ -174,6 +174,7 @@ END $$"
 pub fn create(version: PgVersion, publication: &str) -> Vec<String> {
     let (schema, trigger) = (ident(&schema(publication)), ident(publication));
     let mut statements = vec![
+        super::event_triggers::mute(),
         format!("CREATE SCHEMA {schema}"),
         format!("COMMENT ON SCHEMA {schema} IS {}", literal(COMMENT)),
         format!("CREATE VIEW {schema}.unusable AS\n{}", version.sql(UNUSABLE)),
@@ -202,8 +203,9 @@ pub fn drop_schema(publication: &str) -> String {
     let schema = ident(&schema(publication));
     format!(
         "DROP FUNCTION IF EXISTS {schema}.after_ddl(), {schema}.replace_identity(oid), {schema}.give_identity_back(oid); {}; \
-         DROP VIEW IF EXISTS {schema}.unusable; DROP SCHEMA IF EXISTS {schema}",
-        drop_previous_functions(&schema)
+         DROP VIEW IF EXISTS {schema}.unusable; DROP SCHEMA IF EXISTS {schema}; {}",
+        drop_previous_functions(&schema),
+        super::event_triggers::restore(super::schema_of(publication))
     )
 }
 

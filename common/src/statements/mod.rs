@@ -3,6 +3,7 @@
 //! These functions quote names; callers pass them unquoted.
 
 pub mod ddl;
+pub mod event_triggers;
 pub mod identity;
 
 use pgleap_proto::node::Conninfo;
@@ -73,6 +74,7 @@ pub const END_SLOTS: &str = "SELECT pg_logical_emit_message(true, 'pgleap', 'slo
 pub fn create_marker(schema: &str) -> Vec<String> {
     let schema = ident(schema);
     vec![
+        event_triggers::mute(),
         format!("CREATE SCHEMA IF NOT EXISTS {schema}"),
         format!("COMMENT ON SCHEMA {schema} IS {}", literal(MARKER_COMMENT)),
         format!(

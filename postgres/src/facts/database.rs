@@ -116,6 +116,8 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;
     facts.event_triggers = names(session, EVENT_TRIGGERS).await?;
+    facts.replica_event_triggers = names(session, REPLICA_EVENT_TRIGGERS).await?;
+    facts.login_triggers = names(session, LOGIN_TRIGGERS).await?;
     (facts.overflowing_keys, facts.unreadable_sequences) = crate::ranges::overflowing(session).await?;
     facts.overflowing_keys.truncate(MAX_LISTED);
     facts.collations = collations(session).await?;
@@ -161,6 +163,12 @@ WHERE d.dictnamespace <> 'pg_catalog'::regnamespace
   AND lower(option[1]) IN ('dictfile', 'afffile', 'synonyms', 'rules', 'stopwords') ORDER BY 1";
 
 const EVENT_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger ORDER BY 1";
+
+const REPLICA_EVENT_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger \
+    WHERE evtenabled IN ('A', 'R') AND evtname !~ '^!?pgleap_' ORDER BY 1";
+
+const LOGIN_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger \
+    WHERE evtevent = 'login' AND evtenabled IN ('O', 'A') ORDER BY 1";
 
 const PUBLICATIONS: &str = "SELECT pubname::text FROM pg_catalog.pg_publication ORDER BY 1";
 

@@ -21,7 +21,7 @@ pub(super) const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synch
 /// Changes with the catalogs that a publisher's round reads. NULL on the subscriber, whose rounds always run.
 const CATALOG_CHANGES: &str = "SELECT sum(pg_stat_get_tuples_inserted(id) + pg_stat_get_tuples_updated(id) + \
       pg_stat_get_tuples_deleted(id))::bigint \
-    FROM unnest('{pg_class, pg_index, pg_shdepend, pg_trigger, pg_subscription}'::regclass[]) AS id \
+    FROM unnest('{pg_class, pg_index, pg_shdepend, pg_trigger, pg_event_trigger, pg_subscription}'::regclass[]) AS id \
     WHERE current_setting('track_counts')::boolean AND NOT EXISTS (SELECT FROM pg_subscription \
       WHERE subenabled AND subname ~ '^pgleap_')";
 

@@ -308,7 +308,9 @@ FROM pg_statistic_ext s JOIN n ON n.oid = s.stxnamespace",
         sql: "SELECT 'event trigger', '', t.evtname::text, '', '', '', 'ON ' || t.evtevent
   || coalesce(' WHEN TAG IN (' || array_to_string(t.evttags, ', ') || ')', '') || ' EXECUTE FUNCTION ' \
   || t.evtfoid::regprocedure,
-  CASE t.evtenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END
+  coalesce(substring(obj_description(t.oid, 'pg_event_trigger')
+      FROM '^pgleap: was (ENABLE ' || CASE t.evtenabled WHEN 'O' THEN 'ALWAYS)' WHEN 'D' THEN 'REPLICA)' END),
+    CASE t.evtenabled WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END)
 FROM pg_event_trigger t WHERE t.evtname !~ '^!?pgleap_'
   AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_event_trigger'::regclass AND e.objid = t.oid)",
     },

@@ -136,7 +136,11 @@ impl CreateMarkerStep {
             .with_detail(format!("It contains \"{}\", which pgleap did not create.", row.get::<_, &str>(0)))
             .with_hint("Move that object to another schema, then retry."));
         }
-        let drop = format!("SET client_min_messages = error; DROP SCHEMA {} CASCADE", ident(&self.0.tag));
+        let drop = format!(
+            "SET client_min_messages = error; DROP SCHEMA {} CASCADE; {}",
+            ident(&self.0.tag),
+            statements::event_triggers::restore(&self.0.tag)
+        );
         session.batch_execute(&drop).await.with_context(context)?;
         cx.report.log("pgleap", format!("dropped the marker table in database \"{database}\""));
         Ok(())
@@ -231,7 +235,11 @@ impl Step for CreateMarkerStep {
             let schema_state = self.schema_state(&session, database).await?;
             if schema_state == SchemaState::Missing {
                 // A user who knows the name could create the schema at this moment.
-                statements = format!("CREATE SCHEMA {}; {statements}", ident(&self.0.tag));
+                statements = format!(
+                    "{}; CREATE SCHEMA {}; {statements}",
+                    statements::event_triggers::mute(),
+                    ident(&self.0.tag)
+                );
             }
             if let Some(policy) = self.policy()
                 && !matches!(schema_state, SchemaState::Ours { ddl: true, .. })

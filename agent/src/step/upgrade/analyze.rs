@@ -5,6 +5,7 @@
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::event_triggers::REPLICA_MODE;
 use pgleap_host::pg::program;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
@@ -56,7 +57,7 @@ fn command(node: &Node, run: &Run, jobs: u32, is_minimal: bool) -> Program {
         // messages. Synchronous standbys may not exist yet.
         .env(
             "PGOPTIONS",
-            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local{target}"),
+            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local {REPLICA_MODE}{target}"),
         )
 }
 

@@ -16,7 +16,7 @@ BEGIN
   IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role THEN
     RETURN;
   END IF;
-  PERFORM {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
+  PERFORM {schema}.mute_event_triggers(), {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
   CREATE TEMPORARY TABLE pgleap_sandbox (one int) WITH (autovacuum_enabled = off) ON COMMIT DROP;
   ALTER TABLE pg_temp.pgleap_sandbox ALTER one SET STATISTICS 0;
   -- The type of its argument makes the function disappear with the table.

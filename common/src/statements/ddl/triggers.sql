@@ -31,10 +31,14 @@ BEGIN
   WHERE provider = 'pgleap' AND classoid = 'pg_trigger'::regclass GROUP BY wanted;
 END $$;
 
+-- For event triggers that were created or altered during the operation; see event_triggers.rs.
+CREATE FUNCTION {schema}.mute_event_triggers() RETURNS void LANGUAGE plpgsql AS $$
+{mute_event_triggers} $$;
+
 -- Called when a cluster becomes the subscriber or the publisher.
 CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
-  PERFORM {schema}.set_muted(is_muted), {schema}.relax_domains(is_muted);
+  PERFORM {schema}.mute_event_triggers(), {schema}.set_muted(is_muted), {schema}.relax_domains(is_muted);
   IF is_muted THEN PERFORM {schema}.lend_paths(NULL, NULL); ELSE PERFORM {schema}.remove_lent_paths(); END IF;
 END $$;
 

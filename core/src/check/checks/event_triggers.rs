@@ -1,33 +1,52 @@
-//! Event triggers.
+//! Event triggers that behave differently during an operation.
 
 use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "event-triggers",
     methods: Method::ALL,
-    verifies: "The databases have no event triggers that could reject pgleap's DDL.",
-    why: "Event triggers also fire for pgleap's publications and subscriptions. One that fails or forbids DDL stops the upgrade.",
-    hint: "Make sure that they allow the superuser to run CREATE PUBLICATION, CREATE SUBSCRIPTION and ALTER EXTENSION.",
+    verifies: "No event trigger is ENABLE ALWAYS or ENABLE REPLICA, or fires at login.",
+    why: "Until the operation ends, event triggers do not fire with session_replication_role = replica, so that they ignore pgleap's statements. Login triggers also fire on the read-only subscriber.",
+    hint: "If they must see all DDL, run none with session_replication_role = replica during the operation.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    in_databases(
-        view,
-        |db| &db.event_triggers,
-        |subject, triggers| Problem::note(subject, format!("event triggers: {}", few(triggers)), CHECK.hint),
-    )
+    let muted = |subject: String, triggers: &[String]| {
+        let message =
+            format!("event triggers will not fire in replica mode during the operation: {}", few(triggers));
+        Problem::warning(subject, message, CHECK.hint)
+    };
+    let at_login = |subject: String, triggers: &[String]| {
+        Problem::note(
+            subject,
+            format!("login triggers also fire on the subscriber, where they cannot write: {}", few(triggers)),
+            "Let those that write return early if current_setting('transaction_read_only') is 'on'.",
+        )
+    };
+    let mut problems = in_databases(view, |db| &db.replica_event_triggers, muted)?;
+    problems.extend(in_databases(view, |db| &db.login_triggers, at_login)?);
+    Some(problems)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::Note;
+    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
 
     #[test]
-    fn reports_them() {
+    fn only_those_that_behave_differently_are_reported() {
         let mut case = healthy();
         case.database("app").event_triggers.push("no_ddl".into());
-        case.expect("event-triggers", Note, "no_ddl");
+        case.expect_none("event-triggers");
+        case.database("app").replica_event_triggers.push("no_ddl".into());
+        case.expect("event-triggers", Warning, "no_ddl");
+    }
+
+    #[test]
+    fn login_triggers_are_noted() {
+        let mut case = healthy();
+        case.database("app").login_triggers.push("log_login".into());
+        case.expect("event-triggers", Note, "log_login");
     }
 }

@@ -1,0 +1,58 @@
+//! Keeps users' event triggers from firing for pgleap's statements and for replayed ones.
+//!
+//! These run in replica mode, which silences ordinary triggers. No setting silences the others without silencing
+//! pgleap's own too. During an operation, `ENABLE ALWAYS` therefore becomes `ENABLE`, and `ENABLE REPLICA` becomes
+//! `DISABLE`, which is the same outside replica mode. The first line of the trigger's comment has its real mode, so
+//! that it survives `pg_upgrade` and a dump. Statements about event triggers fire none.
+
+use crate::quote::literal;
+
+/// For `PGOPTIONS` of a superuser's session. It also silences login triggers.
+pub const REPLICA_MODE: &str = "-c session_replication_role=replica";
+
+/// The users' event triggers with their real `mode` and `comment`. A mode that a user has set since counts as real.
+const TRIGGERS: &str = "\
+SELECT evtname, nullif(coalesce(noted[2], whole), '') AS comment,
+      CASE WHEN evtenabled = 'A' OR evtenabled = 'O' AND noted[1] = 'ALWAYS' THEN 'ALWAYS'
+        WHEN evtenabled = 'R' OR evtenabled = 'D' AND noted[1] = 'REPLICA' THEN 'REPLICA' END AS mode
+    FROM pg_event_trigger e, obj_description(e.oid, 'pg_event_trigger') AS whole,
+      regexp_match(whole, '^pgleap: was ENABLE (ALWAYS|REPLICA).?(.*)') AS noted
+    WHERE evtname !~ '^!?pgleap_'";
+
+/// A PL/pgSQL block that mutes the triggers if the condition holds.
+pub(super) fn mute_if(condition: &str) -> String {
+    format!(
+        "DECLARE t record;
+BEGIN
+  FOR t IN {TRIGGERS} AND evtenabled IN ('A', 'R') AND {condition}
+  LOOP
+    EXECUTE format('ALTER EVENT TRIGGER %1$I %2$s; COMMENT ON EVENT TRIGGER %1$I IS %3$L', t.evtname,
+      CASE t.mode WHEN 'ALWAYS' THEN 'ENABLE' ELSE 'DISABLE' END,
+      concat_ws(chr(10), 'pgleap: was ENABLE ' || t.mode, t.comment));
+  END LOOP;
+END"
+    )
+}
+
+/// Precedes the creation of one of the operation's schemas, in the same transaction.
+pub fn mute() -> String {
+    format!("DO $$ {} $$", mute_if("true"))
+}
+
+/// Follows the removal of one of the operation's schemas, in the same transaction. It acts after the last one.
+pub fn restore(schema: &str) -> String {
+    format!(
+        "DO $$ DECLARE t record;
+BEGIN
+  IF EXISTS (SELECT FROM pg_namespace WHERE regexp_replace(nspname, '(_r)?_identity$', '') = {}) THEN
+    RETURN;
+  END IF;
+  FOR t IN {TRIGGERS} AND noted IS NOT NULL
+  LOOP
+    IF t.mode IS NOT NULL THEN EXECUTE format('ALTER EVENT TRIGGER %I ENABLE %s', t.evtname, t.mode); END IF;
+    EXECUTE format('COMMENT ON EVENT TRIGGER %I IS %L', t.evtname, t.comment);
+  END LOOP;
+END $$",
+        literal(schema)
+    )
+}
