@@ -44,7 +44,7 @@ fn render(reply: &DiffReply, out: &Out) -> Vec<String> {
         lines.push(format!("Cannot determine which cluster was changed: {}.", reply.unexplained));
     }
     for ((class, title), tone) in
-        DIFFERENCE_CLASSES.into_iter().zip([Tone::Bad, Tone::Warn, Tone::Warn, Tone::Good])
+        DIFFERENCE_CLASSES.into_iter().zip([Tone::Bad, Tone::Warn, Tone::Warn, Tone::Good, Tone::Good])
     {
         let mut differences =
             reply.differences.iter().filter(|difference| difference.class == class).peekable();

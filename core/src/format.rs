@@ -151,11 +151,12 @@ pub fn validation(output: &ValidatedOutput) -> String {
 pub const NOT_COMPARED: &str = "data not validated";
 
 /// The classes of schema differences in display order, with their headings.
-pub const DIFFERENCE_CLASSES: [(&str, &str); 4] = [
+pub const DIFFERENCE_CLASSES: [(&str, &str); 5] = [
     ("missing", "Not replicated: changed on the publisher and missing on the subscriber"),
     ("unexplained", "Unexplained: it is unknown which cluster was changed"),
     ("closes-way-back", "Maintenance that prevents rollback once an incompatible value is written"),
     ("maintenance", "Maintenance: no action is needed"),
+    ("notice", "Other differences, which do not block a switchover"),
 ];
 
 #[cfg(test)]

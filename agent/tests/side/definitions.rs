@@ -61,6 +61,7 @@ async fn read(pair: &Pair, server: &Cluster, state: State, objects: &[ObjectName
         state: state.into(),
         objects: objects.to_vec(),
         salt: "salt".into(),
+        with_details: true,
     };
     let recent = std::sync::Arc::default();
     let replies = definitions::answer(&pair.place.config.state_dir, &recent, request).await.unwrap();
@@ -85,13 +86,18 @@ pub async fn states(pair: &Pair, objects: &[ObjectName]) -> States {
 }
 
 /// Every difference as a line: its class, object, and what differs.
-async fn found(pair: &Pair) -> Vec<String> {
+pub async fn with_notices(pair: &Pair) -> Vec<String> {
     let objects = states(pair, &[]).await.differing();
     if objects.is_empty() {
         return Vec::new();
     }
     let differences = states(pair, &objects).await.compare(Writer::Old);
     differences.iter().map(|one| format!("{} {}", one.class.name(), one.describe())).collect()
+}
+
+/// The servers of a pair are created separately, so their types have different OIDs.
+pub async fn found(pair: &Pair) -> Vec<String> {
+    with_notices(pair).await.into_iter().filter(|line| !line.starts_with("notice ")).collect()
 }
 
 #[test]

@@ -139,6 +139,7 @@ impl Api {
             operation: operation.id.clone(),
             databases,
             salt: uuid::Uuid::new_v4().to_string(),
+            with_details: true,
             ..DefinitionsRequest::default()
         };
         let states = self.read(&sources, &request, old_major).await?;

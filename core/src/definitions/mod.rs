@@ -6,6 +6,7 @@
 //! schema when it took over. What it changed before that, it changed as the subscriber.
 
 pub mod accept;
+mod details;
 mod fit;
 mod privileges;
 #[cfg(test)]
@@ -31,6 +32,8 @@ pub enum Class {
     BlocksRollback,
     /// Changed as maintenance. Nothing has to be done.
     Maintenance,
+    /// A usual result of an upgrade, such as an updated extension or the OID of a new type.
+    Notice,
 }
 
 impl Class {
@@ -42,6 +45,7 @@ impl Class {
             Class::Unexplained => "unexplained",
             Class::BlocksRollback => "closes-way-back",
             Class::Maintenance => "maintenance",
+            Class::Notice => "notice",
         }
     }
 }
@@ -84,6 +88,9 @@ impl States {
             let is_unchanged = self.earlier.as_ref().is_some_and(|earlier| {
                 exact(&self.old) == exact(&earlier.old) && exact(&self.new) == exact(&earlier.new)
             });
+            if details::subject(object).is_some() {
+                return exact(&self.old).zip(exact(&self.new)).is_some_and(|(old, new)| old != new);
+            }
             !is_equal(digests(&self.old), digests(&self.new)) && !is_unchanged
         };
         let mut found: Vec<ObjectName> =
@@ -286,6 +293,9 @@ impl<'a> Compared<'a> {
 impl States {
     fn differences(&self, writer: Side, object: &ObjectName) -> Vec<Difference> {
         let parts = |of| parts_of(of, object);
+        if let Some(subject) = details::subject(object) {
+            return details::differences(&subject, parts(&self.old), parts(&self.new));
+        }
         let earlier = self.earlier.as_ref().map(|earlier| {
             (
                 Parts::of(parts(&earlier.old)),

@@ -124,9 +124,16 @@ pub(crate) async fn keep_copied(
     databases: &[String],
     mut old: Definitions,
 ) -> Result<()> {
-    let new = super::read(node, databases, "").await?;
+    let mut new = super::read(node, databases, "").await?;
     old.retain(|object, parts| {
-        let Some(copy) = new.get(object) else { return false };
+        let Some(copy) = new.get_mut(object) else { return false };
+        // Every major prints owners and privileges alike.
+        let is_excused = |part: &Part, others: &[Part]| {
+            !["owner", super::queries::GRANTS].contains(&part.aspect.as_str())
+                || others.iter().any(|other| other.subject == part.subject && other.normal() == part.normal())
+        };
+        copy.retain(|part| is_excused(part, parts));
+        parts.retain(|part| is_excused(part, copy));
         parts.retain(|part| copy.iter().any(|other| other.subject == part.subject));
         true
     });

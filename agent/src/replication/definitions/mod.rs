@@ -4,9 +4,10 @@
 //!
 //! Left out is what pgleap itself creates: schemas, roles, publications and event triggers whose names start
 //! with `pgleap_`, replica identities that it replaced, and the settings by which it closes databases. What
-//! belongs to an extension is left out, too: the extension's version stands for it.
+//! belongs to an extension appears only among the `details`.
 
 pub mod copies;
+mod details;
 mod kept;
 mod maintained;
 mod plain;
@@ -84,6 +85,10 @@ pub type Definitions = BTreeMap<Object, Vec<Part>>;
 /// Reads the definitions in these databases, and those of roles and databases. Reads passwords only if there
 /// is a salt, and then only their digests.
 pub async fn read(node: &Node, databases: &[String], salt: &str) -> Result<Definitions> {
+    read_with(node, databases, salt, &[]).await
+}
+
+async fn read_with(node: &Node, databases: &[String], salt: &str, more: &[Query]) -> Result<Definitions> {
     let session = connect(node, None).await?;
     let mut all = Definitions::new();
     read_all(&session, "", &OF_SERVER, &[], &mut all).await?;
@@ -93,6 +98,7 @@ pub async fn read(node: &Node, databases: &[String], salt: &str) -> Result<Defin
     for database in databases {
         let session = connect(node, Some(database)).await?;
         read_all(&session, database, &IN_DATABASE, &[], &mut all).await?;
+        read_all(&session, database, more, &[], &mut all).await?;
     }
     Ok(all)
 }
@@ -182,7 +188,8 @@ pub async fn answer(
         match recent.take(&key).filter(|_| !request.objects.is_empty()) {
             Some(known) => known,
             None => {
-                let found = read(node, &request.databases, &request.salt).await?;
+                let more: &[Query] = if request.with_details { &details::QUERIES } else { &[] };
+                let found = read_with(node, &request.databases, &request.salt, more).await?;
                 if request.objects.is_empty() && !request.salt.is_empty() {
                     recent.put(key, found.clone());
                 }
