@@ -253,8 +253,8 @@ pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Res
 
 /// The first characters of `pg_stat_activity.query`. The server cannot count them if they are in another database's
 /// encoding.
-pub fn query_text(bytes: &[u8], length: usize) -> String {
-    String::from_utf8_lossy(bytes).chars().take(length).collect()
+pub fn query_start(query: &str, length: usize) -> String {
+    query.chars().take(length).collect()
 }
 
 /// Reads a `pg_lsn` column, which the query must select as text (`lsn::text`). NULL becomes [`Lsn::INVALID`].

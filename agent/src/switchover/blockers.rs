@@ -2,6 +2,7 @@
 //! allows it.
 
 use pgleap_postgres::lease;
+use pgleap_postgres::sql::query_start;
 use pgleap_proto::traffic::{Blocker, BlockersReply, BlockersRequest};
 use pgleap_system::error::values::statement;
 use pgleap_system::error::{Result, WithContext};
@@ -22,20 +23,17 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \
                greatest(0, extract(epoch \
                  FROM clock_timestamp() - coalesce(xact_start, state_change, backend_start)) * 1000)::bigint, \
-               coalesce(state, ''), coalesce(left(query, $2::int), ''), \
-               xact_start IS NOT NULL AND clock_timestamp() - xact_start > $3::bigint * interval '1 millisecond' \
+               coalesce(state, ''), coalesce(query, ''), \
+               xact_start IS NOT NULL AND clock_timestamp() - xact_start > $2::bigint * interval '1 millisecond' \
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
                AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR EXISTS (SELECT \
                  FROM pg_replication_slots WHERE active_pid = pid AND starts_with(slot_name::text, 'pgleap_')))) \
-               AND (pid = ANY ($1::int[]) OR ($4 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \
+               AND (pid = ANY ($1::int[]) OR ($3 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \
                     AND application_name NOT IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) \
                ORDER BY coalesce(xact_start, state_change), pid";
     let after = i64::try_from(request.terminate_after_ms).unwrap_or(i64::MAX / 1000);
-    let length = i32::try_from(MAX_QUERY_LENGTH).unwrap_or(i32::MAX);
-    let rows = session
-        .fetch(sql, &[&request.pids, &length, &after, &request.all_clients])
-        .await
-        .with_context(context)?;
+    let rows =
+        session.fetch(sql, &[&request.pids, &after, &request.all_clients]).await.with_context(context)?;
     let mut blockers = Vec::new();
     for row in &rows {
         let (pid, old): (i32, bool) = (row.get(0), row.get(7));
@@ -52,7 +50,7 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
             application: row.get(3),
             age_ms: u64::try_from(row.get::<_, i64>(4)).unwrap_or(0),
             state: row.get(5),
-            query: statement(row.get(6)),
+            query: statement(&query_start(row.get(6), MAX_QUERY_LENGTH)),
             terminated,
         });
     }

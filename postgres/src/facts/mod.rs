@@ -221,7 +221,7 @@ fn prepared(row: &Row) -> PreparedFacts {
 const TRANSACTIONS: &str = "\
 SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''),
        greatest(extract(epoch FROM now() - xact_start), 0)::bigint,
-       convert_to(coalesce(query, ''), 'SQL_ASCII')
+       replace(coalesce(query, ''), chr(92), repeat(chr(92), 2))::bytea
 FROM pg_catalog.pg_stat_activity
 WHERE xact_start IS NOT NULL AND pid <> pg_backend_pid() AND backend_type <> 'walsender'
 ORDER BY xact_start LIMIT 100";
@@ -233,7 +233,7 @@ fn transaction(row: &Row) -> TransactionFacts {
         user: row.get(2),
         application: row.get(3),
         age_seconds: row.get::<_, i64>(4).unsigned_abs(),
-        query: statement(&sql::query_text(row.get(5), 200)),
+        query: statement(&sql::query_start(&String::from_utf8_lossy(row.get(5)), 200)),
     }
 }
 

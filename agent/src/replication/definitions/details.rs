@@ -38,7 +38,8 @@ WHERE t.typarray <> 0 AND (coalesce(c.relkind, 'c') = 'c' OR EXISTS (SELECT FROM
         what: "members of extensions",
         aspects: &["member", "changed", "owner", "privileges"],
         sql: with_objects!(
-            "SELECT 'details of extension', '', x.extname::text, '', i.type || ' ' || translate(i.identity, '\"', ''),
+            "SELECT 'details of extension', '', x.extname::text, '',
+  i.type || ' ' || regexp_replace(i.identity, '\"|pg_catalog[.]', '', 'g'),
   '', '', CASE WHEN o.is_changed THEN '' END, o.owner, o.privileges
 FROM pg_extension x JOIN pg_depend d ON d.refclassid = x.tableoid AND d.refobjid = x.oid AND d.deptype = 'e'
 LEFT JOIN o ON (o.class, o.id) = (d.classid, d.objid), pg_identify_object(d.classid, d.objid, 0) i
@@ -61,7 +62,7 @@ UNION ALL SELECT 'details of schema', '', 'pg_catalog', '', '', '', '' ORDER BY 
         what: "other owners and privileges",
         aspects: &["owner", "privileges"],
         sql: with_objects!(
-            "SELECT 'details of ' || i.type, '', '', translate(i.identity, '\"', ''), '', '',
+            "SELECT 'details of ' || i.type, '', '', regexp_replace(i.identity, '\"|pg_catalog[.]', '', 'g'), '', '',
   CASE WHEN o.class <> 'pg_type'::regclass THEN o.owner END, o.privileges
 FROM (SELECT * FROM o WHERE id >= 16384 AND class NOT IN ('pg_class'::regclass, 'pg_proc'::regclass)
     AND NOT EXISTS (SELECT FROM e WHERE (e.classid, e.objid) = (o.class, o.id)) OFFSET 0) o,

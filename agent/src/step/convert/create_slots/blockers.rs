@@ -37,7 +37,7 @@ pub(super) async fn read(session: &Session, pid: i32) -> Result<Vec<Blocker>> {
     let sql = "SELECT a.pid, coalesce(a.datname::text, ''), coalesce(a.usename::text, ''), \
                coalesce(a.application_name, ''), \
                coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::bigint, \
-               left(coalesce(a.query, ''), 200), a.pid = ANY (pg_blocking_pids($1)) \
+               coalesce(a.query, ''), a.pid = ANY (pg_blocking_pids($1)) \
                FROM pg_stat_activity a WHERE a.backend_xid IS NOT NULL AND a.pid <> $1 \
                ORDER BY 7 DESC, age(a.backend_xid) DESC LIMIT 10";
     let sessions = session.query(sql, &[&pid]).await.with_context(context)?;
@@ -51,7 +51,7 @@ pub(super) async fn read(session: &Session, pid: i32) -> Result<Vec<Blocker>> {
         user: row.get(2),
         application: row.get(3),
         age: row.get(4),
-        query: row.get(5),
+        query: pgleap_postgres::sql::query_start(row.get(5), 200),
         waited_for: row.get(6),
     });
     let prepared = prepared.iter().map(|row| Blocker::Prepared {
