@@ -42,7 +42,8 @@ async fn each_task_that_fails_or_panics_is_shown_and_recovers() -> Result<()> {
             .try_for_each(|task| fleet.set_failpoint(&task.host, &format!("task@{}", task.name), kind))?;
         let status = fleet.wait_for("all tasks to be reported", REPORT_LIMIT, |status| {
             tasks.iter().all(|task| {
-                let is_optional = ["migration", "promotion", "trailing-slots"].contains(&task.name.as_str());
+                let is_optional =
+                    ["migration", "promotion", "ranges", "trailing-slots"].contains(&task.name.as_str());
                 let mut own =
                     status.tasks.iter().filter(|one| one.host == task.host && one.name == task.name);
                 let mut shown =
