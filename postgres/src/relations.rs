@@ -16,19 +16,25 @@ use super::upstream;
 /// `(schema, table)` and the state in `pg_subscription_rel`; `r` is ready.
 pub type Subscribed = BTreeMap<(String, String), String>;
 
-/// Tables of a publication, as the publisher lists them.
+/// Tables of a publication, as the publisher lists them. `session` is that of the subscriber, `node`.
 pub async fn published(
+    session: &Session,
     node: &Node,
     publisher: &Conninfo,
     database: &str,
     publication: &str,
 ) -> Result<Vec<(String, String)>> {
+    // As bytes, because not every name can be converted to UTF-8.
     let sql = format!(
-        "SELECT coalesce(json_agg(json_build_array(schemaname, tablename)), '[]') \
+        "SELECT to_json(convert_to(coalesce(json_agg(json_build_array(schemaname, tablename)), '[]')::text, {})) \
          FROM pg_publication_tables WHERE pubname = {}",
+        literal(session.client_encoding()),
         literal(publication)
     );
-    upstream::query(node, publisher, database, &sql).await
+    let bytes: String = upstream::query(node, publisher, database, &sql).await?;
+    let context = || format!("could not read the tables of publication \"{publication}\"");
+    let row = session.query_one("SELECT $1::text::bytea", &[&bytes]).await.with_context(context)?;
+    serde_json::from_str(&session.charset().decode(row.get(0))).with_context(context)
 }
 
 /// Tables of a subscription and its streams in the session's database. One that is ahead of its worker counts as ready.

@@ -20,7 +20,7 @@
     UNION ALL SELECT tableoid, oid, cfgowner FROM pg_ts_config
     UNION ALL SELECT tableoid, oid, dictowner FROM pg_ts_dict
   ) AS other(class, id, owner) WHERE id >= 16384
-), o AS (
+), o AS @materialized() (
   SELECT class, id, 'OWNER TO ' || pg_get_userbyid(owner) AS owner, NOT (now @> first AND first @> now) AS is_changed,
     (
       SELECT coalesce('GRANT ' || string_agg(DISTINCT (privilege_type || columns || ' TO '

@@ -80,7 +80,8 @@ impl CatchUpStep {
             let mut lasting = relations::Lasting::over(DDL_ARRIVAL_TIMEOUT);
             loop {
                 let published =
-                    relations::published(node, self.publisher()?, &slot.database, publication).await?;
+                    relations::published(&session, node, self.publisher()?, &slot.database, publication)
+                        .await?;
                 let subscribed = relations::subscribed(&session, &self.0.subscription).await?;
                 if !lasting.again(relations::differences(&published, &subscribed)).await {
                     relations += subscribed.len() as u64;
