@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_common::statements::event_triggers::REPLICA_MODE;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use postgres_protocol::message::frontend;
@@ -23,9 +23,13 @@ use crate::{LocalHost, Server};
 /// The socket is local, so this limit matters only for a hung server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A session stays in replica mode only where that keeps [users' event triggers](REPLICA_MODE) from firing.
-const LEAVE_REPLICA_MODE: &str = "SELECT set_config('session_replication_role', 'origin', false) \
-    WHERE NOT EXISTS (SELECT FROM pg_event_trigger WHERE evtname !~ '^!?pgleap_')";
+/// pgleap's own event triggers fire again after the login. Those of users are kept from firing by replica mode; see
+/// [`pgleap_common::statements::event_triggers`].
+const EVENT_TRIGGERS: &str = "SELECT CASE current_setting('event_triggers', true) \
+      WHEN 'off' THEN set_config('event_triggers', 'on', false) END, \
+    CASE WHEN EXISTS (SELECT FROM pg_event_trigger WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login') \
+      THEN set_config('session_replication_role', 'replica', false) END \
+    WHERE current_setting('is_superuser')::boolean";
 
 /// These override the defaults of the role and of the database, whose owner may have chosen them.
 fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -83,18 +87,17 @@ impl<'a> Connector<'a> {
     }
 
     pub async fn session(&self) -> Result<Session> {
-        let (mut session, mode) = match self.log_in(REPLICA_MODE).await {
-            // `check` explains a role that is not a superuser.
-            Err(error) if error.has_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-                (self.log_in("").await?, "")
-            }
-            session => (session?, LEAVE_REPLICA_MODE),
+        // `check` explains a role that is not a superuser, and a server of another version.
+        let refusals = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];
+        let mut session = match self.log_in(quiet_login(self.node.major)).await {
+            Err(error) if refusals.iter().any(|code| error.has_sqlstate(code)) => self.log_in("").await?,
+            session => session?,
         };
         // Unlike parameters of the login, SET leaves the server's own values in pg_settings.reset_val.
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
         );
-        session.batch_execute(&(set + mode)).await.map_err(|cause| self.error(&cause))?;
+        session.batch_execute(&(set + EVENT_TRIGGERS)).await.map_err(|cause| self.error(&cause))?;
         session.use_database_encoding().await.map_err(|cause| self.error(&cause))?;
         Ok(session)
     }
@@ -110,7 +113,7 @@ impl<'a> Connector<'a> {
         let mut parameters = vec![
             ("user", self.node.superuser.as_str()),
             ("database", self.database),
-            ("options", REPLICA_MODE),
+            ("options", quiet_login(self.node.major)),
             ("client_encoding", session.as_ref().map_or("UTF8", Session::client_encoding)),
         ];
         for setting in settings(PgVersion(self.node.major)) {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use pgleap_common::statements::event_triggers::REPLICA_MODE;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError};
 use pgleap_system::program::Program;
@@ -101,6 +101,9 @@ impl<'a> LocalHost<'a> {
             .args(["-h", &self.0.socket_dir, "-p", &self.port().to_string(), "-U", &self.0.superuser])
             // As an argument, a name could be a connection string. The owner controls the database's settings.
             .env("PGDATABASE", database)
-            .env("PGOPTIONS", format!("-c standard_conforming_strings=on -c role=none {REPLICA_MODE}"))
+            .env(
+                "PGOPTIONS",
+                format!("-c standard_conforming_strings=on -c role=none {}", quiet_login(self.0.major)),
+            )
     }
 }

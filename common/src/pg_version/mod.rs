@@ -120,6 +120,7 @@ features! {
         BatchedRestore: "`pg_restore --transaction-size`.",
         BuiltinLocale: "The locale provider `builtin`, and `pg_database.datlocale`.",
         FailoverSlots: "Standbys can synchronize logical slots.",
+        LoginTriggers: "Event triggers on `login`, and the setting `event_triggers`.",
         MaintainPrivilege: "The privilege `MAINTAIN`.",
         TransactionTimeout: "`transaction_timeout`.",
         WalSummaries: "`summarize_wal`.",

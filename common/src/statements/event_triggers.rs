@@ -5,10 +5,14 @@
 //! `DISABLE`, which is the same outside replica mode. The first line of the trigger's comment has its real mode, so
 //! that it survives `pg_upgrade` and a dump. Statements about event triggers fire none.
 
+use crate::pg_version::{Feature, PgVersion};
 use crate::quote::literal;
 
-/// For `PGOPTIONS` of a superuser's session. It also silences login triggers.
-pub const REPLICA_MODE: &str = "-c session_replication_role=replica";
+/// The `PGOPTIONS` with which a superuser fires no login trigger. In replica mode, a standby could refuse the login:
+/// the server finds no trigger to fire, and tries to clear `pg_database.dathasloginevt`.
+pub fn quiet_login(major: u32) -> &'static str {
+    if PgVersion(major).has(Feature::LoginTriggers) { "-c event_triggers=off" } else { "" }
+}
 
 /// The users' event triggers with their real `mode` and `comment`. A mode that a user has set since counts as real.
 const TRIGGERS: &str = "\
@@ -17,7 +21,7 @@ SELECT evtname, nullif(coalesce(noted[2], whole), '') AS comment,
         WHEN evtenabled = 'R' OR evtenabled = 'D' AND noted[1] = 'REPLICA' THEN 'REPLICA' END AS mode
     FROM pg_event_trigger e, obj_description(e.oid, 'pg_event_trigger') AS whole,
       regexp_match(whole, '^pgleap: was ENABLE (ALWAYS|REPLICA).?(.*)') AS noted
-    WHERE evtname !~ '^!?pgleap_'";
+    WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login'";
 
 /// A PL/pgSQL block that mutes the triggers if the condition holds.
 pub(super) fn mute_if(condition: &str) -> String {

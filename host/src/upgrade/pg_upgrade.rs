@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use pgleap_common::statements::event_triggers::REPLICA_MODE;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{self, Evidence};
@@ -54,7 +54,7 @@ pub fn command(
         program.env.entry(key.clone()).or_insert_with(|| value.clone());
     }
     // A login trigger would write rows that the old cluster lacks.
-    program.env.entry("PGOPTIONS".into()).or_default().push_str(&format!(" {REPLICA_MODE}"));
+    program.env.entry("PGOPTIONS".into()).or_default().push_str(&format!(" {}", quiet_login(seed.major)));
     if mode == Mode::CheckLive {
         program = program.args(["--check", "--old-port", &seed.port.to_string()]);
     }

@@ -165,7 +165,7 @@ WHERE d.dictnamespace <> 'pg_catalog'::regnamespace
 const EVENT_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger ORDER BY 1";
 
 const REPLICA_EVENT_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger \
-    WHERE evtenabled IN ('A', 'R') AND evtname !~ '^!?pgleap_' ORDER BY 1";
+    WHERE evtenabled IN ('A', 'R') AND evtevent <> 'login' AND evtname !~ '^!?pgleap_' ORDER BY 1";
 
 const LOGIN_TRIGGERS: &str = "SELECT evtname::text FROM pg_catalog.pg_event_trigger \
     WHERE evtevent = 'login' AND evtenabled IN ('O', 'A') ORDER BY 1";

@@ -32,7 +32,7 @@ fn with_bytes(sql: &str, bytes: &str) -> String {
 
 async fn run(is_copy: bool) -> Result<()> {
     let mut fleet = Fleet::make(FleetOptions::default()).await?;
-    fleet.file.copy.extend(is_copy.then(|| ("jobs".into(), "2".into())));
+    fleet.file.copy.extend(is_copy.then(|| ("wave_time".into(), "'10min'".into())));
     let (old, new) = (fleet.old.primary(), fleet.new_leader());
     for (name, bytes) in DATABASES {
         old.execute(

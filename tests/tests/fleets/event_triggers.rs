@@ -38,15 +38,15 @@ async fn has_logged(server: &Server, migrations: usize) -> Result<()> {
     Ok(())
 }
 
-async fn run(version: u32, is_copy: bool, verbs: &[&str], end: &[&str]) -> Result<()> {
+async fn run(version: &str, is_copy: bool, verbs: &[&str], end: &[&str]) -> Result<()> {
     let mut options = FleetOptions::default();
     options.old.version = version.to_string();
     let mut fleet = Fleet::make(options).await?;
-    fleet.file.copy.extend(is_copy.then(|| ("jobs".into(), "2".into())));
+    fleet.file.copy.extend(is_copy.then(|| ("wave_time".into(), "'10min'".into())));
     let (mut publisher, mut subscriber) = (fleet.old.primary(), fleet.new_leader());
     publisher.execute("postgres", "CREATE DATABASE shop").await?;
     publisher.execute("shop", SCHEMA).await?;
-    if version >= 17 {
+    if fleet.file.old_version >= 17 {
         publisher.execute("shop", "CREATE EVENT TRIGGER login ON login EXECUTE FUNCTION log_login()").await?;
     }
     fleet.apply().await?;
@@ -81,10 +81,10 @@ async fn run(version: u32, is_copy: bool, verbs: &[&str], end: &[&str]) -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_pg_upgrade_until_finish() -> Result<()> {
-    run(17, false, &["switchover", "reverse", "switchover"], &["finish", "ledger", "--yes"]).await
+    run("17-older", false, &["switchover", "reverse", "switchover"], &["finish", "ledger", "--yes"]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_copy_until_cancel() -> Result<()> {
-    run(13, true, &["switchover", "reverse"], &["cancel", "ledger", "--yes", "--wait"]).await
+    run("13", true, &["switchover", "reverse"], &["cancel", "ledger", "--yes", "--wait"]).await
 }

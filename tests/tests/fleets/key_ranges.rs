@@ -41,7 +41,7 @@ async fn check_names_overflowing_keys() -> Result<()> {
     let mut fleet = begin().await?;
     let old = fleet.old.primary();
     let uri = format!("postgresql://postgres@:{}?host={}", old.port, old.socket_dir.display());
-    for command in [&["check", "ledger"][..], &["check", &uri, "--to", "18"]] {
+    for command in [&["check", "ledger"][..], &["check", &uri, "--to", "18", "--all"]] {
         let text = fleet.pgleap(command).await?.text().replace('"', "");
         let keys = ["public.orders_id_seq", "public.fed.id", "public.children.parent", "docs/maintenance.md"];
         ensure!(keys.iter().all(|key| text.contains(key)), "{text}");

@@ -5,7 +5,7 @@
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_common::statements::event_triggers::REPLICA_MODE;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_host::pg::program;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
@@ -49,6 +49,7 @@ fn runs(old_major: u32, new_major: u32, is_minimal: bool) -> &'static [Run] {
 fn command(node: &Node, run: &Run, jobs: u32, is_minimal: bool) -> Program {
     let target = if is_minimal { " -c default_statistics_target=1" } else { "" };
     let (port, jobs) = (pgleap_postgres::LocalHost::of(node).port().to_string(), jobs.max(1).to_string());
+    let login = quiet_login(node.major);
     program(node, "vacuumdb")
         .args(["--all", "--verbose", "--jobs", &jobs])
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])
@@ -57,7 +58,7 @@ fn command(node: &Node, run: &Run, jobs: u32, is_minimal: bool) -> Program {
         // messages. Synchronous standbys may not exist yet.
         .env(
             "PGOPTIONS",
-            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local {REPLICA_MODE}{target}"),
+            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local {login}{target}"),
         )
 }
 
