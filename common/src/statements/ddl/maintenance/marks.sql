@@ -164,7 +164,21 @@ END $$;
 -- For `pgleap diff`: the marked parts of all relations. `relation` is NULL for an index that was dropped in the schema.
 CREATE FUNCTION {schema}.maintained() RETURNS TABLE (of_schema text, relation text, kind text, name text)
 LANGUAGE sql STABLE {settings} AS $$
-  SELECT nspname::text, relname::text, kind, name
-  FROM {schema}.marks(NULL) LEFT JOIN pg_class c ON c.oid = object
+  WITH RECURSIVE part(object, kind, name) AS (
+    SELECT object, kind, name::name FROM {schema}.marks(NULL)
+    -- A later partition inherits them, and has its own name for an index.
+    UNION
+    SELECT inhrelid, kind, coalesce(
+        (
+          SELECT own.relname
+          FROM pg_index JOIN pg_class own ON own.oid = indexrelid JOIN pg_inherits i ON i.inhrelid = own.oid
+            JOIN pg_class above ON above.oid = i.inhparent
+          WHERE indrelid = child.inhrelid AND above.relname = name
+        ),
+        name)
+    FROM part JOIN pg_inherits child ON inhparent = object WHERE kind IN ('index', 'constraint')
+  )
+  SELECT nspname::text, relname::text, kind, name::text
+  FROM part LEFT JOIN pg_class c ON c.oid = object
     JOIN pg_namespace n ON n.oid = coalesce(relnamespace, object)
 $$;
