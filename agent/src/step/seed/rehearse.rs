@@ -25,6 +25,7 @@ use async_trait::async_trait;
 use futures::{StreamExt as _, TryStreamExt as _};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::conninfo;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_common::units::count;
 use pgleap_host::pg::program;
 use pgleap_host::upgrade::fingerprint;
@@ -343,6 +344,9 @@ async fn dump(
     let globals =
         program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
     let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
+    let version = PgVersion::parse(&old.version).filter(|_| upstream.user == old.install_user);
+    let login = version.map_or("", |version| quiet_login(version.0));
+    let globals = globals.env("PGOPTIONS", login);
     run_dump(cx, "globals", &globals, upstream).await?;
     pgleap_common::failpoint::reach("rehearse.roles-dumped")
         .await
@@ -355,7 +359,9 @@ async fn dump(
         alone: true,
     }];
     let databases = old.databases.iter().cloned().enumerate().map(|(number, database)| async move {
-        dump_database(cx, (node, upstream), scratch, (number, &database)).await.map(|dump| (database, dump))
+        dump_database(cx, (node, upstream), scratch, (number, &database), login)
+            .await
+            .map(|dump| (database, dump))
     });
     let mut databases = futures::stream::iter(databases).buffered(parallel_jobs());
     while let Some((database, dump)) = databases.try_next().await? {
@@ -370,6 +376,7 @@ async fn dump_database(
     (node, upstream): (&Node, &Conninfo),
     scratch: &Scratch,
     (number, database): (usize, &str),
+    login: &str,
 ) -> Result<Dump> {
     let file = scratch.directory.join(format!("database-{number}.dump")).to_string_lossy().into_owned();
     let target = conninfo(upstream, Some(database), "pgleap");
@@ -381,7 +388,8 @@ async fn dump_database(
     } else {
         &["--schema-only"]
     };
-    let dump = dump.args(what.iter().copied()).args(["--no-tablespaces", "--no-sync"]);
+    let dump =
+        dump.args(what.iter().copied()).args(["--no-tablespaces", "--no-sync"]).env("PGOPTIONS", login);
     let job = format!("database-{number}");
     run_dump(cx, &job, &dump.args(["-d", &target, "-f", &file]), upstream).await?;
     // As in create_new_objects: the two existing databases are created again, from a session in another one.
