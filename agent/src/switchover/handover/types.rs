@@ -23,7 +23,12 @@ const TYPES: &str = "SELECT (SELECT coalesce(jsonb_object_agg(name, id), '{}') \
       ORDER BY t.oid DESC LIMIT 2000) AS newest(name, id)), \
     ARRAY(SELECT DISTINCT concat_ws(' as ', nullif(application_name, ''), 'role ' || usename) FROM pg_stat_activity \
       WHERE datname = current_database() AND backend_type = 'client backend' \
-        AND application_name !~ '^(pgleap$|Patroni)' ORDER BY 1)";
+        AND application_name !~ '^(pgleap$|Patroni)' ORDER BY 1), \
+    ARRAY(SELECT nspname || '.' || typname FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace \
+      JOIN pg_depend ON (classid, objid, deptype) = (t.tableoid, t.oid, 'e'))";
+
+/// The types of a database, and the names of those that belong to extensions.
+type Listed = (DatabaseTypes, Vec<String>);
 
 pub(super) struct Types;
 
@@ -34,15 +39,15 @@ impl Participant for Types {
     }
 
     async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
-        let notes;
-        (handover.types, notes) = read_all(source).await;
+        let (listed, notes) = read_all(source).await;
+        handover.types = listed.into_iter().map(|(types, _)| types).collect();
         Ok(notes)
     }
 
     async fn prepare_target(&self, target: &Primary<'_>, _: &Link, handover: &mut Handover) -> Result<Notes> {
         let (own, notes) = read_all(target).await;
         let note = |source: DatabaseTypes| {
-            let own = own.iter().find(|own| own.database == source.database)?;
+            let (own, of_extensions) = own.iter().find(|(own, _)| own.database == source.database)?;
             let changed = source
                 .oids
                 .into_iter()
@@ -50,8 +55,8 @@ impl Participant for Types {
             Some(format!(
                 "restart the applications of database \"{}\" that cache type OIDs, which change for {}; connected now: {}",
                 source.database,
-                list(changed.map(|(name, _)| name).collect())?,
-                list(source.applications).as_deref().unwrap_or("none")
+                list(changed.map(|(name, _)| name).collect(), of_extensions)?,
+                list(source.applications, &[]).as_deref().unwrap_or("none")
             ))
         };
         Ok(std::mem::take(&mut handover.types).into_iter().filter_map(note).chain(notes).collect())
@@ -59,21 +64,21 @@ impl Participant for Types {
 }
 
 /// An error becomes a note, because no result would block the switchover either.
-async fn read_all(primary: &Primary<'_>) -> (Vec<DatabaseTypes>, Notes) {
+async fn read_all(primary: &Primary<'_>) -> (Vec<Listed>, Notes) {
     match try_join_all(primary.sessions.0.iter().map(read)).await {
         Ok(types) => (types, Notes::new()),
         Err(error) => (Vec::new(), vec![format!("the OIDs of any new type will change; {}", error.message)]),
     }
 }
 
-async fn read(database: &Database) -> Result<DatabaseTypes> {
+async fn read(database: &Database) -> Result<Listed> {
     let row = database.session.query_one(TYPES, &[]).await.with_context(|| "could not list the types")?;
     let database = database.facts.database.clone();
-    Ok(DatabaseTypes { database, oids: row.get::<_, Json<_>>(0).0, applications: row.get(1) })
+    Ok((DatabaseTypes { database, oids: row.get::<_, Json<_>>(0).0, applications: row.get(1) }, row.get(2)))
 }
 
-fn list(mut names: Vec<String>) -> Option<String> {
-    names.sort_unstable();
+fn list(mut names: Vec<String>, last: &[String]) -> Option<String> {
+    names.sort_by_cached_key(|name| (last.contains(name), name.clone()));
     if let more @ 1.. = names.len().saturating_sub(MAX_NAMED) {
         names.splice(MAX_NAMED.., [format!("and {more} more")]);
     }
