@@ -15,7 +15,6 @@ use crate::sql::{Session, ident, literal};
 const LOCAL_SETTINGS: &str =
     "SET LOCAL session_replication_role = replica; SET LOCAL synchronous_commit = off";
 
-const READ: &str = "RETURN QUERY EXECUTE query USING given";
 const STANDBY_SUFFIX: &str = "_rows";
 
 /// The table's owner, if it cannot read all rows.
@@ -28,11 +27,15 @@ const RESTRICTED_OWNER: &str = "SELECT rolname::text FROM pg_class c JOIN pg_rol
 const ALLOW_VIEWS: &str = "SELECT set_config(name, 'foreign-table', true) FROM pg_settings \
     WHERE name = 'restrict_nonsystem_relation_kind'";
 
+fn body(arguments: &str) -> String {
+    include_str!("read_query.sql").replace("{arguments}", arguments)
+}
+
 /// The transaction that creates the temporary function under this name. `owner` is an expression for its owner's OID.
 /// It writes only when the owner changes. It commits, because a long read with a transaction ID would block the creation
 /// of logical slots.
 pub fn create_function(name: &str, owner: &str) -> String {
-    let create = definer::temporary(name, READ);
+    let create = definer::temporary(name, &body("given"));
     let block = format!(
         "DECLARE name text := 'pg_temp.{name}'; owner oid := {owner}; BEGIN \
          IF owner IS NULL THEN \
@@ -50,14 +53,15 @@ pub fn set_permanent_functions(schema: &str, are_wanted: bool) -> String {
     let create = definer::create(
         "%1$s(shape anyelement, query text, low tid, high tid) RETURNS SETOF anyelement",
         "%2$L",
-        "RETURN QUERY EXECUTE query USING low, high",
+        &body("low, high"),
     );
     permanent_functions(schema, &create, "", are_wanted.then_some(""))
 }
 
 /// The same for [`Reader::begin_on_standby`]: adds the function for the owner of a table, or drops all of them.
 pub fn set_standby_functions(schema: &str, table: Option<&str>) -> String {
-    let create = definer::create("%1$s(query text, given text[]) RETURNS SETOF record", "%2$L", READ);
+    let create =
+        definer::create("%1$s(query text, given text[]) RETURNS SETOF record", "%2$L", &body("given"));
     permanent_functions(schema, &create, STANDBY_SUFFIX, table)
 }
 
