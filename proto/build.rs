@@ -32,6 +32,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "PgBouncer.member",
                 "Validate.max_snapshot_ms",
                 "Analyze.stage",
+                "Rehearse.copy",
+                "LogicalCopy.schema_source",
             ],
         ),
         ("String::is_empty", &[".pgleap.node.v1.Node.wal_dir", "ValidatedOutput.scope"]),
