@@ -1,5 +1,10 @@
 //! What extensions consist of.
 
+use tokio_postgres::types::Json;
+use tokio_postgres::{Error, Row};
+
+use crate::sql::Session;
+
 /// Joins `m` to an extension `e`: whether it has rows, C functions, and privileges that were granted or revoked.
 #[macro_export]
 macro_rules! content_of_extensions {
@@ -22,3 +27,29 @@ macro_rules! content_of_extensions {
     };
 }
 pub use content_of_extensions;
+
+const MEMBERS: &str = include_str!("extension_members.sql");
+
+/// Runs the update of an extension in a transaction. If its script replaces a function or a view, the replacement gets
+/// the same grants and revocations. After an error, the session is unusable.
+pub async fn keeping_privileges(session: &Session, extension: &str, update: &str) -> Result<(), Error> {
+    let before = session.query(MEMBERS, &[&extension]).await?;
+    session.batch_execute(&format!("BEGIN; {update}")).await?;
+    let after = session.query(MEMBERS, &[&extension]).await?;
+    for old in &before {
+        let is_successor = |new: &&Row| {
+            ["object", "unique_name"]
+                .into_iter()
+                .any(|key| old.get::<_, &str>(key) == new.get::<_, &str>(key))
+                && old.get::<_, u32>("id") != new.get::<_, u32>("id")
+        };
+        for [action, role] in old.get::<_, Json<Vec<[String; 2]>>>("changes").0 {
+            if let Some(new) = after.iter().find(is_successor) {
+                session
+                    .batch_execute(&format!("{action} ON {} {role}", new.get::<_, &str>("object")))
+                    .await?;
+            }
+        }
+    }
+    session.batch_execute("COMMIT").await
+}

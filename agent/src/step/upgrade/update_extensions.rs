@@ -16,13 +16,14 @@
 use async_trait::async_trait;
 use pgleap_common::extensions::{self, Decision};
 use pgleap_common::units::count;
-use pgleap_postgres::extensions::content_of_extensions;
+use pgleap_postgres::extensions::{content_of_extensions, keeping_privileges};
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, UpdateExtensions};
 use pgleap_system::context::Context;
 use pgleap_system::error::required;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
+use tokio_postgres::error::SqlState;
 
 use crate::step::{Probe, Step};
 
@@ -50,9 +51,7 @@ impl Outdated {
     fn recreate(&self) -> String {
         let (name, schema) = (sql::ident(&self.name), sql::ident(&self.schema));
         let owner = sql::ident(&self.owner);
-        format!(
-            "BEGIN; DROP EXTENSION {name}; SET LOCAL ROLE {owner}; CREATE EXTENSION {name} SCHEMA {schema}; COMMIT"
-        )
+        format!("DROP EXTENSION {name}; SET LOCAL ROLE {owner}; CREATE EXTENSION {name} SCHEMA {schema}")
     }
 
     fn describe(&self) -> String {
@@ -92,56 +91,7 @@ impl Step for UpdateExtensionsStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
-        let outdated = self.outdated().await?;
-        let total = outdated.len() as u64;
-        let mut failed = Vec::new();
-        for (number, extension) in outdated.iter().enumerate() {
-            cx.report.progress(number as u64, total, "extensions", extension.describe());
-            match extension.decide() {
-                Decision::Leave => cx.report.log(
-                    "pgleap",
-                    format!("{} is not updated; update it after \"pgleap finish\"", extension.describe()),
-                ),
-                Decision::Refuse => failed.push(format!(
-                    "{}: the new binaries provide neither this version nor an update path, and \
-                     recreating the extension would lose rows or privileges",
-                    extension.describe()
-                )),
-                decision => {
-                    let session = sql::connect(node, &extension.database).await?;
-                    let statement = match decision {
-                        Decision::Recreate => extension.recreate(),
-                        _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&extension.name)),
-                    };
-                    match session.batch_execute(&statement).await.with_context(|| extension.describe()) {
-                        Ok(()) => cx.report.log(
-                            "pgleap",
-                            format!("executed {statement} in database \"{}\"", extension.database),
-                        ),
-                        Err(error) => failed.push(error.to_string()),
-                    }
-                }
-            }
-        }
-        match failed.first() {
-            None => Ok(()),
-            Some(first) => Err(StepError::new(
-                Code::ExtensionUpdateFailed,
-                format!(
-                    "could not update {} on node {} on host {}",
-                    count(failed.len(), "extension", "extensions"),
-                    node.name,
-                    node.host
-                ),
-            )
-            .with_detail(format!("First failure: {}.", first.trim_end_matches('.')))
-            .with_hint(format!(
-                "Install a package of the extension for PostgreSQL {} that is at least as recent \
-                     as the old cluster's, or update or drop the extension manually, then retry.",
-                node.major
-            ))
-            .with_evidence(failed)),
-        }
+        update(cx, node, &self.outdated().await?, |_| false).await
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
@@ -169,32 +119,110 @@ impl UpdateExtensionsStep {
         let node = required(&self.0.node, "node")?;
         let mut found = Vec::new();
         for database in databases(node).await? {
-            let context =
-                || format!("could not read the extensions of database \"{database}\" of node {}", node.name);
-            let session = sql::connect(node, &database).await?;
-            for row in session.query(OUTDATED, &[]).await.with_context(context)? {
-                let default: Option<String> = row.try_get("default").with_context(context)?;
-                let facts = extensions::Outdated {
-                    has_path: row.try_get("has_path").with_context(context)?,
-                    provided: row.try_get("provided").with_context(context)?,
-                    has_default: default.is_some(),
-                    has_rows: row.try_get("has_rows").with_context(context)?,
-                    has_rights: row.try_get("has_rights").with_context(context)?,
-                    has_library: row.try_get("has_library").with_context(context)?,
-                };
-                found.push(Outdated {
-                    database: database.clone(),
-                    name: row.try_get("name").with_context(context)?,
-                    installed: row.try_get("installed").with_context(context)?,
-                    default,
-                    facts,
-                    schema: row.try_get("schema").with_context(context)?,
-                    owner: row.try_get("owner").with_context(context)?,
-                });
-            }
+            found.extend(outdated_in(node, &database).await?);
         }
         Ok(found)
     }
+}
+
+/// A logical copy updates before it builds indexes. If users' objects prevent that, it keeps a version that the new
+/// binaries provide.
+pub(in crate::step) async fn before_copy(cx: &Context, node: &Node, database: &str) -> Result<()> {
+    update(cx, node, &outdated_in(node, database).await?, |extension| extension.facts.provided).await
+}
+
+async fn update(
+    cx: &Context,
+    node: &Node,
+    outdated: &[Outdated],
+    may_stay: fn(&Outdated) -> bool,
+) -> Result<()> {
+    let total = outdated.len() as u64;
+    let mut failed = Vec::new();
+    for (number, extension) in outdated.iter().enumerate() {
+        cx.report.progress(number as u64, total, "extensions", extension.describe());
+        match extension.decide() {
+            Decision::Leave => cx.report.log(
+                "pgleap",
+                format!("{} is not updated; update it after \"pgleap finish\"", extension.describe()),
+            ),
+            Decision::Refuse => failed.push(format!(
+                "{}: the new binaries provide neither this version nor an update path, and \
+                     recreating the extension would lose rows or privileges",
+                extension.describe()
+            )),
+            decision => {
+                let session = sql::connect(node, &extension.database).await?;
+                let statement = match decision {
+                    Decision::Recreate => extension.recreate(),
+                    _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&extension.name)),
+                };
+                match keeping_privileges(&session, &extension.name, &statement)
+                    .await
+                    .with_context(|| extension.describe())
+                {
+                    Ok(()) => cx.report.log(
+                        "pgleap",
+                        format!("executed {statement} in database \"{}\"", extension.database),
+                    ),
+                    Err(error)
+                        if may_stay(extension)
+                            && error.has_sqlstate(&SqlState::DEPENDENT_OBJECTS_STILL_EXIST) =>
+                    {
+                        cx.report.log("pgleap", format!("did not update {}", error.message));
+                    }
+                    Err(error) => failed.push(error.to_string()),
+                }
+            }
+        }
+    }
+    match failed.first() {
+        None => Ok(()),
+        Some(first) => Err(StepError::new(
+            Code::ExtensionUpdateFailed,
+            format!(
+                "could not update {} on node {} on host {}",
+                count(failed.len(), "extension", "extensions"),
+                node.name,
+                node.host
+            ),
+        )
+        .with_detail(format!("First failure: {}.", first.trim_end_matches('.')))
+        .with_hint(format!(
+            "Install a package of the extension for PostgreSQL {} that is at least as recent \
+                     as the old cluster's, or update or drop the extension manually, then retry.",
+            node.major
+        ))
+        .with_evidence(failed)),
+    }
+}
+
+async fn outdated_in(node: &Node, database: &str) -> Result<Vec<Outdated>> {
+    let mut found = Vec::new();
+    let context =
+        || format!("could not read the extensions of database \"{database}\" of node {}", node.name);
+    let session = sql::connect(node, database).await?;
+    for row in session.query(OUTDATED, &[]).await.with_context(context)? {
+        let default: Option<String> = row.try_get("default").with_context(context)?;
+        let facts = extensions::Outdated {
+            has_path: row.try_get("has_path").with_context(context)?,
+            provided: row.try_get("provided").with_context(context)?,
+            has_default: default.is_some(),
+            has_rows: row.try_get("has_rows").with_context(context)?,
+            has_rights: row.try_get("has_rights").with_context(context)?,
+            has_library: row.try_get("has_library").with_context(context)?,
+        };
+        found.push(Outdated {
+            database: database.to_owned(),
+            name: row.try_get("name").with_context(context)?,
+            installed: row.try_get("installed").with_context(context)?,
+            default,
+            facts,
+            schema: row.try_get("schema").with_context(context)?,
+            owner: row.try_get("owner").with_context(context)?,
+        });
+    }
+    Ok(found)
 }
 
 async fn databases(node: &Node) -> Result<Vec<String>> {
@@ -229,7 +257,7 @@ mod tests {
         };
         assert_eq!(
             outdated.recreate(),
-            "BEGIN; DROP EXTENSION \"postgis\"; SET LOCAL ROLE \"o\"\"wner\"; CREATE EXTENSION \"postgis\" SCHEMA \"public\"; COMMIT"
+            "DROP EXTENSION \"postgis\"; SET LOCAL ROLE \"o\"\"wner\"; CREATE EXTENSION \"postgis\" SCHEMA \"public\""
         );
     }
 }
