@@ -54,11 +54,17 @@ pub async fn inspect(
         is_widened,
         ..CopyFacts::default()
     };
+    if old != new {
+        facts.obstacles = unconvertible_objects(&session, new).await.with_context(context)?;
+    }
     let folds = locale.is_some_and(|locale| !["C", "POSIX"].contains(&locale.name.as_str()));
 
-    for row in
-        session.query(CANDIDATES, &[&new, &(has_other_locale || old != new)]).await.with_context(context)?
-    {
+    let candidates = match session.query(CANDIDATES, &[&new, &(has_other_locale || old != new)]).await {
+        // The query converts names.
+        Err(_) if !facts.obstacles.is_empty() => return Ok(facts),
+        candidates => candidates.with_context(context)?,
+    };
+    for row in candidates {
         let (kind, object): (&str, String) = (row.get(0), row.get(1));
         let timeout = format!(
             "SET statement_timeout = {}",
@@ -82,6 +88,7 @@ pub async fn inspect(
                 ))
                 .await
                 .map(|()| 0),
+            "plan" => plan(&session, &row, &timeout).await.map(|()| 0),
             _ => collisions(&session, &row, &timeout, (new, folds)).await,
         };
         match collisions {
@@ -102,6 +109,19 @@ pub async fn inspect(
         facts.is_partial |= limit.is_some_and(Wait::is_over);
     }
     Ok(facts)
+}
+
+async fn unconvertible_objects(session: &Session, encoding: &str) -> Result<Vec<String>, Error> {
+    session.execute("SELECT set_config('pgleap.encoding', $1, false)", &[&encoding]).await?;
+    session.batch_execute(include_str!("unconvertible.sql")).await?;
+    session.query_one("SELECT current_setting('pgleap.unconvertible')::text[]", &[]).await?.try_get(0)
+}
+
+/// The copy and the validation have to plan queries of this table.
+async fn plan(session: &Session, table: &Row, timeout: &str) -> Result<(), Error> {
+    let reader = Reader::begin(session, table.get(2), table.get(3), timeout).await?;
+    reader.query(&format!("SELECT 1 FROM {} LIMIT 0", reader.relation), "one int", &[]).await?;
+    reader.end().await
 }
 
 /// Counts the keys that would occur twice. The old server may lack the new locale, so Unicode's case mapping stands for it.

@@ -34,9 +34,7 @@ keys AS (
 found(kind, object) AS (
   SELECT 'obstacle', format('table %s is partitioned by a hash that differs on the new cluster', partrelid::regclass)
   FROM pg_partitioned_table, change
-  WHERE partstrat = 'h'
-    AND (recodes AND 0 <> ANY (partcollation::oid[])
-      OR partclass::oid[] && ARRAY(SELECT oid FROM pg_opclass WHERE opcintype = 'anyenum'::regtype))
+  WHERE partstrat = 'h' AND recodes AND 0 <> ANY (partcollation::oid[])
   UNION ALL
   SELECT DISTINCT 'obstacle', format('name %I is too long in %s', name, $1)
   FROM change,
@@ -51,7 +49,6 @@ found(kind, object) AS (
     ) AS names(name)
   WHERE CASE WHEN recodes THEN length(convert_to(name::text, $1)) > current_setting('max_identifier_length')::int END
   UNION ALL SELECT 'values', oid::regclass::text FROM tables, change WHERE may_reject AND relkind = 'r'
-  UNION ALL SELECT 'values', unnest('{pg_proc,pg_description}'::text[]) FROM change WHERE may_reject
   UNION ALL
   SELECT 'locale', 'the partitions of ' || partrelid::regclass
   FROM pg_partitioned_table
@@ -65,6 +62,18 @@ found(kind, object) AS (
 )
 SELECT kind, object, NULL, NULL, NULL, NULL, NULL
 FROM found
+UNION ALL
+-- The new cluster has these SQL functions in another version, so the rehearsal does not test them.
+SELECT DISTINCT ON (p.oid, c.relowner) 'plan',
+  format('function %s needs ALTER FUNCTION ... SET search_path for table %s',
+  p.oid::regprocedure, indrelid::regclass), nspname, t.relname, NULL::text[], NULL::text[], NULL
+FROM pg_proc p
+  JOIN pg_depend member ON (member.classid, member.objid, member.deptype) = (p.tableoid, p.oid, 'e')
+  JOIN pg_depend d ON (d.refclassid, d.refobjid, d.classid) = (p.tableoid, p.oid, 'pg_class'::regclass)
+  JOIN pg_index ON indexrelid = d.objid
+  JOIN tables t ON t.oid = indrelid AND t.relkind = 'r'
+  JOIN pg_class c ON c.oid = indrelid
+WHERE prolang = 14 AND proconfig IS NULL
 UNION ALL
 SELECT 'keys', indexrelid::regclass::text, nspname, relname, keys, kinds, predicate
 FROM keys JOIN tables ON oid = indrelid, change
