@@ -14,7 +14,7 @@ use crate::Server;
 
 const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
 /// These end a connection to a lost host within a minute.
-const TIMEOUTS: &str = "connect_timeout=10 keepalives_idle=30 keepalives_interval=10 keepalives_count=3";
+pub const TIMEOUTS: &str = "connect_timeout=10 keepalives_idle=30 keepalives_interval=10 keepalives_count=3";
 
 /// What a server reports about itself over the replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]

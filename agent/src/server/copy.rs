@@ -16,7 +16,7 @@ use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream, task_failure};
 use crate::replication::copy::snapshot::{self, Snapshot};
-use crate::replication::copy::{configuration, large_objects, reader, schema};
+use crate::replication::copy::{configuration, large_objects, publisher, reader, schema};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -72,13 +72,20 @@ impl CopySource for CopyService {
         schema::dump_for_copy(
             &node,
             &database,
-            (&tag, major),
+            schema::Wanted { tag: &tag, major, is_supplement: request.is_supplement },
             &self.host.config.state_dir,
             request.is_replicated,
         )
         .await
         .map(Response::new)
         .map_err(failed)
+    }
+
+    async fn count_ddl(&self, request: Request<SchemaRequest>) -> Reply<RowCount> {
+        let (peer, SchemaRequest { source, tag, .. }) = split(request)?;
+        let (node, database) = self.offered(&peer, source)?;
+        let session = publisher::connect(&node, &database, &tag).await.map_err(failed)?;
+        Ok(Response::new(RowCount { rows: schema::count_ddl(&session, &tag).await.map_err(failed)? }))
     }
 
     async fn take_snapshot(&self, request: Request<TakeSnapshotRequest>) -> Reply<CopySnapshot> {

@@ -47,6 +47,7 @@ pub fn rehearse(world: &World, node: &Node, upstream: &Node) -> Kind {
         upstream: Some(world.conninfo(upstream)),
         databases: vec!["app".into(), r#"we"ird ☃"#.into()],
         libraries: String::new(),
+        copy: None,
     })
 }
 

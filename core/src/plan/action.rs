@@ -34,9 +34,10 @@ fn of(kind: Kind) -> Action {
 
 pub(super) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::Rehearse(Rehearse {
+        copy: draft.cluster.copy.clone(),
         node: Some(draft.cluster.new_node(node)),
         seed: Some(draft.cluster.seed(node)),
-        upstream: Some(draft.cluster.rehearse_old(draft.upstream)),
+        upstream: Some(draft.cluster.rehearse_old(draft.schema_source())),
         databases: draft.connectable_names(),
         libraries: draft.server.settings.get("shared_preload_libraries").cloned().unwrap_or_default(),
     }))

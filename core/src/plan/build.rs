@@ -227,8 +227,9 @@ fn step(
             .strip_suffix(" again if their files differ")
             .filter(|_| draft.cluster.method() == Method::Copy)
             .unwrap_or(text);
+        let upstream = if row.name == "rehearse" { draft.schema_source() } else { draft.upstream };
         text.replace("{node}", subject.name())
-            .replace("{upstream}", &draft.upstream.name)
+            .replace("{upstream}", &upstream.name)
             .replace("{old}", &draft.old_leader.name)
             .replace("{leader}", &source.unwrap_or(draft.new_leader).name)
     };

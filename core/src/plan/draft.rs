@@ -217,6 +217,11 @@ impl Draft<'_> {
         reverse_tag(self.tag)
     }
 
+    /// The node whose schema is dumped. That of a copy has to match a position on the primary.
+    pub fn schema_source(&self) -> &OldNodeSpec {
+        if self.cluster.copy.is_some() { self.old_leader } else { self.upstream }
+    }
+
     /// The logins by which the subscriptions of both directions connect.
     pub fn logins(&self) -> [&str; 2] {
         [&self.cluster.old.replication.user, &self.cluster.new.replication.user]

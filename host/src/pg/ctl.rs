@@ -57,8 +57,13 @@ pub trait ProcessManager: Send + Sync {
 
 /// The manager in charge of this node.
 pub fn manager(node: &Node) -> Box<dyn ProcessManager> {
-    let ctl = PgCtl { node: node.clone() };
+    let ctl = PgCtl { node: node.clone(), is_binary_upgrade: false };
     if node.patroni.is_some() { Box::new(UnderPatroni { ctl }) } else { Box::new(ctl) }
+}
+
+/// Starts a stopped server as `pg_upgrade` does, so that it accepts a dump with `--binary-upgrade`.
+pub async fn start_for_binary_upgrade(node: &Node, settings: &[(&str, &str)]) -> Result<()> {
+    PgCtl { node: node.clone(), is_binary_upgrade: true }.start(settings).await
 }
 
 /// Whether a server runs in the node's data directory.
@@ -109,6 +114,7 @@ const LAUNCH_TIMEOUT_SECONDS: &str = "10";
 /// `pg_ctl` of the node's own binaries.
 struct PgCtl {
     node: Node,
+    is_binary_upgrade: bool,
 }
 
 impl PgCtl {
@@ -140,6 +146,9 @@ impl PgCtl {
         }
         let file = log.file.to_string_lossy().into_owned();
         let mut start = self.ctl("start").args(["-w", "-s", "-t", seconds, "-l", &file]);
+        if self.is_binary_upgrade {
+            start = start.args(["-o", "-b"]);
+        }
         for (at, option) in options.iter().enumerate() {
             start = if PgVersion(self.node.major).has(Feature::LongOptions) {
                 start.args(["-o", &format!("-c {}", shell_quoted(option))])

@@ -79,6 +79,18 @@ impl Scratch {
     /// pg_upgrade/server.c).
     pub async fn start(&self, cx: &Context, libraries: &str) -> Result<()> {
         preload::check(&self.node, self.data_dir(), libraries).await?;
+        self.start_with(libraries, "-b").await?;
+        cx.report.log("pgleap", format!("started a PostgreSQL {} scratch cluster", self.node.major));
+        Ok(())
+    }
+
+    /// Leaves binary-upgrade mode, in which only a dump can create types and relations.
+    pub async fn restart_normally(&self, libraries: &str) -> Result<()> {
+        ctl::manager(&self.node).stop(StopMode::Fast).await?;
+        self.start_with(libraries, "-c autovacuum=off -c max_worker_processes=0").await
+    }
+
+    async fn start_with(&self, libraries: &str, options: &str) -> Result<()> {
         let log = self.directory.join("server.log");
         let settings = [
             ("listen_addresses", ""),
@@ -96,7 +108,7 @@ impl Scratch {
             ("shared_preload_libraries", libraries),
             ("cron.launch_active_jobs", "off"),
         ];
-        let mut options = "-b".to_owned();
+        let mut options = options.to_owned();
         for (name, value) in settings {
             options.push_str(&format!(" -c {name}='{}'", value.replace('\'', r"'\''")));
         }
@@ -109,7 +121,6 @@ impl Scratch {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
             error.with_evidence(text.lines())
         })?;
-        cx.report.log("pgleap", format!("started a PostgreSQL {} scratch cluster", self.node.major));
         Ok(())
     }
 

@@ -21,11 +21,35 @@ pub async fn schema(session: &Session, statements: &str) -> Result<(), Error> {
 }
 
 async fn without_code(session: &Session, statements: &str) -> Result<(), Error> {
-    let domain_checks = DOMAIN_CHECKS.replace("{copy}.", "pg_temp.pgleap_");
-    let begin = include_str!("disable_code.sql").replace("{domain_checks}", &domain_checks);
-    let end = "DROP EVENT TRIGGER pgleap_disable_code; CALL pg_temp.enable_code(); DISCARD TEMP; COMMIT";
-    for sql in [begin.as_str(), statements, end] {
+    let begin = format!("BEGIN; SET statement_timeout = 0; {}", disable_code("pg_temp", ""));
+    let end = format!("{}; DISCARD TEMP; COMMIT", enable_code("pg_temp"));
+    for sql in [&begin, statements, &end] {
         session.batch_execute(sql).await?;
     }
     Ok(())
+}
+
+/// The statements before and after a restore by other sessions, on a server in binary-upgrade mode.
+pub fn around_binary_upgrade() -> [String; 2] {
+    let guard = "pgleap_restore";
+    // An index is built as its owner, who then looks up `opaque`.
+    let create = format!("CREATE SCHEMA {guard}; GRANT USAGE ON SCHEMA {guard} TO PUBLIC");
+    [
+        format!("{create}; {}", disable_code(guard, include_str!("assign_oids.sql"))),
+        format!(
+            "SET session_replication_role = replica; {}; DROP SCHEMA {guard} CASCADE",
+            enable_code(guard)
+        ),
+    ]
+}
+
+fn disable_code(guard: &str, assign_oids: &str) -> String {
+    include_str!("disable_code.sql")
+        .replace("{domain_checks}", &DOMAIN_CHECKS.replace("{copy}.", "{guard}.pgleap_"))
+        .replace("{assign_oids}", assign_oids)
+        .replace("{guard}", guard)
+}
+
+fn enable_code(guard: &str) -> String {
+    format!("DROP EVENT TRIGGER pgleap_disable_code; CALL {guard}.enable_code()")
 }

@@ -145,7 +145,7 @@ pub fn unpack(reply: &ConfigurationReply, options: &CopyOptions, directory: &Pat
 }
 
 /// `LC_COLLATE` and `LC_CTYPE`. Text search and some extensions use the latter with every provider.
-fn of_libc(locale: &Locale) -> [&str; 2] {
+pub fn of_libc(locale: &Locale) -> [&str; 2] {
     match locale.provider() {
         Provider::Libc => [&locale.name, &locale.name],
         _ if locale.name != "C" && locale.encoding.replace('-', "").eq_ignore_ascii_case("utf8") => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
 use pgleap_postgres::run_as::restore;
-use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_postgres::{Server, labels};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
@@ -21,17 +21,19 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(40);
 /// The reply has to fit into one message.
 const MAX_BYTES: usize = 15 << 20;
 
-/// The locale options of `CREATE DATABASE` on version `$1`, the comment, and the other options.
-const OPTIONS: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
+/// The locale options of `CREATE DATABASE` on version `$1`, and the encoding.
+pub(crate) const LOCALE: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
       pg_encoding_to_char(encoding), datcollate, datctype), \
     CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
       WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale \
       WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
-    'ICU_RULES ' || quote_literal(j ->> 'daticurules')), coalesce(shobj_description(d.oid, 'pg_database'), ''), \
-    format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
-    FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) AS j, \
+    'ICU_RULES ' || quote_literal(j ->> 'daticurules')) AS options, getdatabaseencoding()::text AS encoding \
+    FROM pg_database d, to_jsonb(d) AS j, \
       jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
       quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
+
+const OTHER_OPTIONS: &str = "SELECT format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
+    FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace WHERE datname = current_database()";
 
 /// The relations that may have rows, with their sizes.
 const SIZES: &str = "SELECT coalesce(jsonb_agg(jsonb_build_array(nspname, relname, pg_table_size(c.oid))), \
@@ -44,6 +46,17 @@ const PUBLIC_OWNER: &str = "SELECT pg_get_userbyid(datdba)::text FROM pg_databas
     WHERE datname = current_database() AND nspname = 'public' AND nspowner = to_regrole('pg_database_owner')";
 /// Begins the statements for a subscriber that lacks this role.
 const REPLACE_PUBLIC_OWNER: &str = "/* pg_database_owner */ ALTER SCHEMA public OWNER TO";
+
+/// What to dump.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    /// The operation's schema.
+    pub tag: &'a str,
+    /// Of the subscriber.
+    pub major: u32,
+    /// The subscriber's agent runs `pg_dump`, and needs only what that omits.
+    pub is_supplement: bool,
+}
 
 fn refusal(message: String) -> StepError {
     StepError::new(Code::DatabaseNotChanged, message)
@@ -58,7 +71,8 @@ pub async fn dump(
 ) -> Result<SchemaReply> {
     let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
     let (session, schema) = (publisher::connect(node, database, tag).await?, ident(tag));
-    let reply = without_ddl(&session, tag, || attempt(node, &session, (database, tag, major), state_dir))
+    let wanted = Wanted { tag, major, is_supplement: false };
+    let reply = without_ddl(&session, tag, || attempt(node, &session, (database, wanted), state_dir))
         .await
         .with_context(context)?;
     if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
@@ -77,20 +91,20 @@ pub async fn dump(
 pub async fn dump_for_copy(
     node: &Node,
     database: &str,
-    (tag, major): (&str, u32),
+    wanted: Wanted<'_>,
     state_dir: &Path,
     is_replicated: bool,
 ) -> Result<DatabaseDump> {
     let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
     if !is_replicated {
-        let schema = describe(node, &sql::connect(node, database).await?, (database, tag, major), state_dir)
+        let schema = describe(node, &sql::connect(node, database).await?, (database, wanted), state_dir)
             .await
             .with_context(context)?;
         return Ok(DatabaseDump { schema: Some(schema), definitions: b"[]".into() });
     }
-    let session = publisher::connect(node, database, tag).await?;
+    let session = publisher::connect(node, database, wanted.tag).await?;
     let read = || async {
-        let mut schema = attempt(node, &session, (database, tag, major), state_dir).await?;
+        let mut schema = attempt(node, &session, (database, wanted), state_dir).await?;
         schema.outlines =
             session.query_one(SIZES, &[]).await.with_context(|| "could not measure the tables")?.get(0);
         let definitions = Vec::from_iter(definitions::read(node, &[database.to_owned()], "").await?);
@@ -99,7 +113,7 @@ pub async fn dump_for_copy(
             definitions: serde_json::to_vec(&definitions).with_context(|| "could not encode it")?,
         })
     };
-    without_ddl(&session, tag, read).await.with_context(context)
+    without_ddl(&session, wanted.tag, read).await.with_context(context)
 }
 
 /// Repeats `read` until no DDL has committed meanwhile.
@@ -117,17 +131,31 @@ async fn without_ddl<T, F: Future<Output = Result<T>>>(
     {
         return Err(refusal("it is already replicated".to_owned()));
     }
-    let wait = Wait::of(QUIET_TIMEOUT);
-    loop {
+    until_quiet(|| async {
         // The dump contains these statements, so the repair of a later gap must not replay them.
         let forget = format!(
             "SELECT {schema}.maintain(true); DELETE FROM {schema}.ddl; DELETE FROM {schema}.local_changes"
         );
         session.batch_execute(&forget).await.with_context(context)?;
-        let started = Instant::now();
         let result = read().await;
-        if session.execute(&format!("SELECT FROM {schema}.ddl"), &[]).await.with_context(context)? == 0 {
-            return result;
+        (count_ddl(session, tag).await? == 0).then_some(result).transpose()
+    })
+    .await
+}
+
+/// The statements that have committed since the last dump began.
+pub(crate) async fn count_ddl(session: &Session, tag: &str) -> Result<i64> {
+    let row = session.query_one(&format!("SELECT count(*) FROM {}.ddl", ident(tag)), &[]).await;
+    Ok(row.with_context(|| "could not check for DDL")?.get(0))
+}
+
+/// Repeats a dump, which returns `None` if DDL has committed meanwhile.
+pub(crate) async fn until_quiet<T, F: Future<Output = Result<Option<T>>>>(dump: impl Fn() -> F) -> Result<T> {
+    let wait = Wait::of(QUIET_TIMEOUT);
+    loop {
+        let started = Instant::now();
+        if let Some(result) = dump().await? {
+            return Ok(result);
         }
         if !wait.again().await {
             return Err(refusal(format!(
@@ -142,10 +170,10 @@ async fn without_ddl<T, F: Future<Output = Result<T>>>(
 async fn attempt(
     node: &Node,
     session: &Session,
-    (database, tag, major): (&str, &str, u32),
+    (database, wanted): (&str, Wanted<'_>),
     state_dir: &Path,
 ) -> Result<SchemaReply> {
-    let (schema, context) = (ident(tag), || "could not read the catalogs");
+    let (schema, context) = (ident(wanted.tag), || "could not read the catalogs");
     let position =
         session.query_one("SELECT pg_logical_emit_message(true, 'pgleap', 'schema')::text AS lsn", &[]).await;
     let lsn = sql::lsn(&position.with_context(context)?, "lsn")?.0;
@@ -161,7 +189,7 @@ async fn attempt(
         identity::REPLACED
     );
     let tables = session.query_one(&sql, &[]).await.with_context(context)?;
-    let reply = describe(node, session, (database, tag, major), state_dir).await?;
+    let reply = describe(node, session, (database, wanted), state_dir).await?;
     Ok(SchemaReply {
         statements: reply.statements + tables.get::<_, &str>(1),
         lsn,
@@ -173,15 +201,47 @@ async fn attempt(
 async fn describe(
     node: &Node,
     session: &Session,
-    (database, tag, major): (&str, &str, u32),
+    (database, wanted): (&str, Wanted<'_>),
     state_dir: &Path,
 ) -> Result<SchemaReply> {
-    let row = session
-        .query_one(OPTIONS, &[&major.cast_signed()])
-        .await
-        .with_context(|| "could not read the catalogs")?;
-    let script = pg_dump(node, database, (tag, major), state_dir).await?;
-    let mut statements = [public_schema(node.major, major), &portable(&script)].concat();
+    let context = || "could not read the catalogs";
+    let locale = session.query_one(LOCALE, &[&wanted.major.cast_signed()]).await.with_context(context)?;
+    let others: String = session.query_one(OTHER_OPTIONS, &[]).await.with_context(context)?.get(0);
+    let encoding = if locale.get::<_, &str>("encoding") == "SQL_ASCII" { "SQL_ASCII" } else { "UTF8" };
+    let statements = if wanted.is_supplement {
+        String::new()
+    } else {
+        let script = pg_dump(node, (database, encoding), wanted, state_dir).await?;
+        adapt(session, as_text(&portable(&script)), wanted.major).await?
+    };
+    let supplement =
+        session.query_one(include_str!("supplement.sql"), &[&encoding, &wanted.is_supplement]).await;
+    Ok(SchemaReply {
+        statements: statements + &as_text(supplement.with_context(context)?.get(0)),
+        options: format!("{} {others}", locale.get::<_, &str>("options")),
+        options_without_locale: others,
+        ..SchemaReply::default()
+    })
+}
+
+/// The statements of an SQL_ASCII database may contain any byte.
+fn as_text(script: &[u8]) -> String {
+    if let Ok(text) = str::from_utf8(script) {
+        return text.to_owned();
+    }
+    let digits = script.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let hex = String::from_iter(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
+    format!("DO $$BEGIN EXECUTE convert_from(decode('{hex}', 'hex'), 'SQL_ASCII'); END$$;")
+}
+
+/// Adds what a plain dump needs to give the same schema on version `major`.
+async fn adapt(session: &Session, mut statements: String, major: u32) -> Result<String> {
+    let orders = session.query_one(include_str!("column_orders.sql"), &[]).await;
+    if let Some(orders) = orders.with_context(|| "could not read the catalogs")?.get::<_, Option<&str>>(0) {
+        let reorder = include_str!("reorder_columns.sql").replace("{orders}", &literal(orders));
+        statements = format!("{reorder}{statements}DROP EVENT TRIGGER pgleap_reorder_columns;");
+    }
+    statements.insert_str(0, public_schema(session.version().0, major));
     if !PgVersion(major).has(Feature::DatabaseOwnerRole) {
         let owner =
             session.query_opt(PUBLIC_OWNER, &[]).await.with_context(|| "could not read the catalogs")?;
@@ -193,24 +253,31 @@ async fn describe(
     {
         statements += include_str!("revoke_maintain.sql");
     }
-    Ok(SchemaReply {
-        statements,
-        options: format!("{} {}", row.get::<_, &str>(0), row.get::<_, &str>(2)),
-        comment: row.get(1),
-        options_without_locale: row.get(2),
-        ..SchemaReply::default()
-    })
+    Ok(statements)
 }
 
 /// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
-async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_dir: &Path) -> Result<String> {
+async fn pg_dump(
+    node: &Node,
+    (database, encoding): (&str, &str),
+    Wanted { tag, major, .. }: Wanted<'_>,
+    state_dir: &Path,
+) -> Result<Vec<u8>> {
     let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
     let files = [file()?, file()?, file()?];
     let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
     let host = node.local_host()?;
     host.pg_dump(database)
-        .args(["--schema-only", "--encoding=UTF8", "--no-sync", "--lock-wait-timeout=10s", "-f", &archive])
+        .args([
+            "--schema-only",
+            "--encoding",
+            encoding,
+            "--no-sync",
+            "--lock-wait-timeout=10s",
+            "-f",
+            &archive,
+        ])
         .run()
         .await?;
     let entries = host.program("pg_restore").args(["--list", &archive]).run().await?.stdout;
@@ -224,15 +291,17 @@ async fn pg_dump(node: &Node, database: &str, (tag, major): (&str, u32), state_d
         .args(["--use-list", &list, "-f", &script, &archive])
         .run()
         .await?;
-    tokio::fs::read_to_string(&script).await.with_context(|| "could not read the output of pg_restore")
+    tokio::fs::read(&script).await.with_context(|| "could not read the output of pg_restore")
 }
 
 /// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.
-fn portable(script: &str) -> String {
-    let Some((header, body)) = script.split_once("SET client_encoding") else { return script.to_owned() };
-    let key = header.lines().find_map(|line| line.strip_prefix("\\restrict "));
-    let body = key.map_or_else(|| body.to_owned(), |key| body.replace(&format!("\\unrestrict {key}"), ""));
-    format!("SET client_encoding{body}")
+fn portable(script: &[u8]) -> Vec<u8> {
+    let lines = Vec::from_iter(script.split_inclusive(|byte| *byte == b'\n'));
+    let (header, body) =
+        lines.split_at(lines.iter().position(|line| line.starts_with(b"SET client_encoding")).unwrap_or(0));
+    let key = header.iter().find_map(|line| line.strip_prefix(b"\\restrict "));
+    let kept = body.iter().filter(|line| key.is_none() || line.strip_prefix(b"\\unrestrict ") != key);
+    kept.copied().flatten().copied().collect()
 }
 
 /// A dump describes schema `public` relative to the defaults of its version, which changed in 15.

@@ -1,5 +1,6 @@
 //! The steps that create the new primary by logical copy, and the server that they share.
 
+pub(super) mod archive;
 mod check_conversion;
 mod init;
 mod rows;
@@ -44,7 +45,7 @@ const SETTINGS: [(&str, &str); 12] = [
     ("archive_mode", "off"),
     ("synchronous_standby_names", ""),
     ("checkpoint_timeout", "30min"),
-    // A schema is restored in one transaction.
+    // All tables are subscribed in one transaction.
     ("max_locks_per_transaction", "2048"),
     // Each wave restarts an apply worker, and waits for its feedback.
     ("wal_retrieve_retry_interval", "500ms"),
@@ -52,6 +53,12 @@ const SETTINGS: [(&str, &str); 12] = [
     ("temp_file_limit", "-1"),
     ("log_statement", "none"),
 ];
+
+#[derive(Clone, Copy)]
+enum Mode {
+    Normal,
+    BinaryUpgrade,
+}
 
 /// A request, with its required fields.
 struct Request<'a> {
@@ -117,6 +124,16 @@ impl<'a> Request<'a> {
 
     /// Starts the server for the load, and ends the sessions of an earlier attempt.
     async fn start(&self) -> Result<()> {
+        self.start_in(Mode::Normal).await
+    }
+
+    async fn restart_in(&self, mode: Mode) -> Result<()> {
+        Marker::own(self.data_dir, &self.cx.operation)?;
+        ctl::manager(self.node).stop(StopMode::Fast).await?;
+        self.start_in(mode).await
+    }
+
+    async fn start_in(&self, mode: Mode) -> Result<()> {
         Marker::own(self.data_dir, &self.cx.operation)?;
         if let Some(scheduler) = schedulers::configured_in(self.node).await? {
             return Err(StepError::new(
@@ -144,7 +161,10 @@ impl<'a> Request<'a> {
             PgVersion(self.node.major).has(Feature::WalSummaries).then_some(("summarize_wal", "off")),
         );
         wal_dir::link(&self.cx.config, self.node).await?;
-        ctl::manager(self.node).start(&settings).await?;
+        match mode {
+            Mode::Normal => ctl::manager(self.node).start(&settings).await?,
+            Mode::BinaryUpgrade => ctl::start_for_binary_upgrade(self.node, &settings).await?,
+        }
 
         let (session, wait) = (sql::connect_any(self.node).await?, Wait::of(DISCONNECT_TIMEOUT));
         let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \

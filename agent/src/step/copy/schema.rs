@@ -8,17 +8,19 @@ use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::{self, ddl, identity};
 use pgleap_host::pg::marker;
 use pgleap_host::upgrade::marker::{Marker, Stage};
+use pgleap_host::upgrade::new_dir;
 use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_postgres::{identities, subscriptions};
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, DdlPolicy, LogicalCopy, Output, Subscribe};
-use pgleap_proto::traffic::{DumpRequest, SchemaReply, SchemaRequest, SourceTablespace};
+use pgleap_proto::traffic::{DatabaseDump, DumpRequest, SchemaReply, SchemaRequest, SourceTablespace};
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::durable;
 use pgleap_system::error::{Code, Result, WithCode, WithContext, required};
 
-use super::Request;
+use super::archive::{self, Archive};
+use super::{Mode, Request};
 use crate::replication::copy::meter::Amount;
 use crate::replication::copy::schema;
 use crate::replication::copy::source::Source;
@@ -49,6 +51,7 @@ impl Step for CopySchemaStep {
         let request = Request::of(cx, &self.0)?;
         definitions::forget(&cx.config.state_dir, &cx.operation)?;
         globals::forget_node(&cx.config.state_dir, &cx.operation, request.node)?;
+        cx.jobs.stop_all().await?;
         request.kill().await
     }
 }
@@ -60,7 +63,8 @@ async fn execute(session: &Session, sql: &str) -> Result<()> {
 impl Request<'_> {
     async fn copy_schemas(&self) -> Result<()> {
         let &Request { cx, node, cluster, .. } = self;
-        self.start().await?;
+        cx.jobs.stop_all().await?;
+        self.restart_in(Mode::Normal).await?;
         let (source, link) =
             (self.connect(self.primary).await?, globals::Link::connect(cluster, Side::New, &cx.tls).await?);
         let configuration = source.reply(source.client().configuration(source.request()).await)?;
@@ -71,24 +75,40 @@ impl Request<'_> {
         let (slots, mut old, mut amounts) = (self.slots(), Definitions::new(), BTreeMap::new());
         let replicated = Vec::from_iter(slots.iter().map(|slot| slot.database.clone()));
         let all = [&replicated[..], &self.params.templates].concat();
+        let (directory, mut dumps) = (self.data_dir.join("pgleap.dumps"), Vec::new());
+        durable::private_directory(&directory)
+            .with_context(|| format!("could not create directory \"{}\"", directory.display()))?;
+        let (total, existing) = (all.len() as u64, sql::existing(node, &all).await?);
         for (at, name) in all.iter().enumerate() {
-            cx.report.progress(at as u64, all.len() as u64, "databases", name);
-            let source = Source::connect(self.primary, name, &cx.tls).await?;
-            let schema = Some(SchemaRequest {
-                source: Some(source.request()),
-                tag: cluster.tag.clone(),
-                major: node.major,
-            });
-            let dump = source.reply(
-                source.client().dump_database(DumpRequest { schema, is_replicated: at < slots.len() }).await,
-            )?;
+            cx.report.progress(at as u64, total, "databases dumped", name);
+            let archive = Archive::new(cx, node, &directory, (at, name));
+            let dump = Box::pin(self.dump(name, &archive, at < slots.len())).await?;
             old.extend(
                 serde_json::from_slice::<Vec<_>>(&dump.definitions)
                     .with_context(|| "could not decode the schema")?,
             );
-            let dump = required(&dump.schema, "schema")?;
-            self.create_database(name, dump).await?;
+            let dump = required(&dump.schema, "schema")?.clone();
+            // The objects of an earlier attempt may depend on a role that has to be dropped.
+            if existing.contains(name) || self.params.schema_source.is_none() {
+                self.create_database(name, &dump).await?;
+            }
+            dumps.push((name, archive, dump));
+        }
+        globals::copy(&link, node).await?;
+        if self.params.schema_source.is_some() {
+            self.restart_in(Mode::BinaryUpgrade).await?;
+            for (at, (name, archive, dump)) in (0..).zip(&dumps) {
+                cx.report.progress(at, total, "databases restored", *name);
+                Box::pin(archive.restore(|| self.create_database(name, dump), &[])).await?;
+            }
+            self.restart_in(Mode::Normal).await?;
+            // Now for the owners, privileges and settings of the databases.
             globals::copy(&link, node).await?;
+        }
+        new_dir::remove_tree(&directory, Evidence::Scratch)?;
+        for (at, (name, _, dump)) in dumps.iter().enumerate() {
+            cx.report.progress(at as u64, total, "databases subscribed", *name);
+            archive::complete(cx, node, name).await?;
             schema::restore(node, name, &dump.statements)
                 .await
                 .with_context(|| format!("database \"{name}\""))?;
@@ -104,6 +124,30 @@ impl Request<'_> {
         marker::write_file(&self.amounts_file(), &amounts)?;
         execute(&server, "CHECKPOINT").await?;
         self.advance(Stage::Copying)
+    }
+
+    /// The agent of the old primary provides the position, and confirms that no DDL has committed since.
+    async fn dump(&self, name: &str, archive: &Archive<'_>, is_replicated: bool) -> Result<DatabaseDump> {
+        let (source, tag) = (Source::connect(self.primary, name, &self.cx.tls).await?, &self.cluster.tag);
+        let request =
+            SchemaRequest { source: Some(source.request()), tag: tag.clone(), major: self.node.major };
+        let encoding =
+            required(&self.params.options, "options")?.locale.as_ref().map(|one| one.encoding.as_str());
+        let is_supplement = self.params.schema_source.is_some();
+        schema::until_quiet(|| async {
+            let wanted = DumpRequest { schema: Some(request.clone()), is_replicated, is_supplement };
+            let dump = source.reply(source.client().dump_database(wanted).await)?;
+            if let Some(server) = &self.params.schema_source {
+                let dumped = archive.dump(server, encoding, Some(tag)).await;
+                if is_replicated && source.reply(source.client().count_ddl(request.clone()).await)?.rows > 0 {
+                    return Ok(None);
+                }
+                dumped?;
+            }
+            Ok(Some(dump))
+        })
+        .await
+        .with_context(|| format!("could not copy database \"{name}\""))
     }
 
     async fn create_tablespace(&self, SourceTablespace { name, location }: &SourceTablespace) -> Result<()> {

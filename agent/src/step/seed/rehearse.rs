@@ -17,6 +17,10 @@
 //!
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
 //! of what it rehearsed, so that a later step need not rehearse the same schema again.
+//!
+//! A logical copy restores the databases in its own way; see `copy.rs`.
+
+mod copy;
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -97,6 +101,10 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
     let upstream = required(&params.upstream, "upstream")?;
     let mut old = inspect_old_server(node, upstream, &params.databases).await?;
     old.libraries.get_or_insert_with(|| params.libraries.clone());
+    old.databases.retain(|name| params.copy.is_none() || name != "template0");
+    if let Some(locale) = params.copy.as_ref().and_then(|options| options.locale.as_ref()) {
+        old.encoding.clone_from(&locale.encoding);
+    }
     if !rehearsed.is_empty() && fingerprint(cx, node, upstream, &old).await == rehearsed {
         cx.report
             .log("pgleap", "skipping the restore because the schema is unchanged since the last rehearsal");
@@ -105,7 +113,13 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
     let scratch = Scratch::of(cx, node, &old.install_user)?;
     let mut attempt = 1;
     loop {
-        let outcome = restore(cx, node, upstream, &old, &scratch).await;
+        let outcome = match &params.copy {
+            Some(options) => {
+                let locale = options.locale.as_ref();
+                Box::pin(copy::rehearse(cx, upstream, &old, &scratch, locale)).await.map(|()| String::new())
+            }
+            None => restore(cx, node, upstream, &old, &scratch).await,
+        };
         let removed = scratch.remove(cx).await;
         if attempt == DUMP_ATTEMPTS || !outcome.as_ref().is_err_and(lacks_a_role) {
             return outcome.and_then(|fingerprint| removed.map(|()| fingerprint));
@@ -232,6 +246,16 @@ async fn restore(
     }
     let (failures, place) = restored?;
     check_restore(node, upstream, old, &failures, &place)?;
+    write_sample_rows(cx, node, upstream, old, scratch).await.map(|()| fingerprint)
+}
+
+async fn write_sample_rows(
+    cx: &Context,
+    node: &Node,
+    upstream: &Conninfo,
+    old: &OldServer,
+    scratch: &Scratch,
+) -> Result<()> {
     let mut failing = Vec::new();
     let samples = old.databases.iter().cloned().map(|database| async move {
         sample_rows::failures(cx, (node, upstream), scratch, &database).await.map(|found| (database, found))
@@ -242,7 +266,7 @@ async fn restore(
         cx.report.progress(done, old.databases.len() as u64, "databases tested with sample rows", &database);
         failing.extend(found.into_iter().map(|failure| format!("{failure} (database \"{database}\")")));
     }
-    check_sample_rows(node, &failing).map(|()| fingerprint)
+    check_sample_rows(node, &failing)
 }
 
 /// Restores the dumps, several at the same time where possible. Returns the errors of all statements, and the
@@ -339,27 +363,9 @@ async fn dump(
 ) -> Result<Vec<Dump>> {
     let total = old.databases.len() as u64 + 1;
     cx.report.progress(0, total, "databases dumped", "roles and settings");
-    let file = scratch.directory.join("globals.sql").to_string_lossy().into_owned();
-    let target = conninfo(upstream, Some("template1"), "pgleap");
-    let globals =
-        program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
-    let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
-    let version = PgVersion::parse(&old.version).filter(|_| upstream.user == old.install_user);
-    let login = version.map_or("", |version| quiet_login(version.0));
-    let globals = globals.env("PGOPTIONS", login);
-    run_dump(cx, "globals", &globals, upstream).await?;
-    pgleap_common::failpoint::reach("rehearse.roles-dumped")
-        .await
-        .with_context(|| "could not dump the schema")?;
-    let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
-    let mut dumps = vec![Dump {
-        job: "globals".to_owned(),
-        place: "the roles and settings of all databases".to_owned(),
-        restore: psql.args(["-f", &file]),
-        alone: true,
-    }];
+    let mut dumps = vec![dump_globals(cx, node, upstream, old, scratch).await?];
     let databases = old.databases.iter().cloned().enumerate().map(|(number, database)| async move {
-        dump_database(cx, (node, upstream), scratch, (number, &database), login)
+        dump_database(cx, (node, upstream), scratch, (number, &database), login_options(upstream, old))
             .await
             .map(|dump| (database, dump))
     });
@@ -369,6 +375,38 @@ async fn dump(
         dumps.push(dump);
     }
     Ok(dumps)
+}
+
+/// Only a superuser can keep login triggers from firing.
+fn login_options(upstream: &Conninfo, old: &OldServer) -> &'static str {
+    let version = PgVersion::parse(&old.version).filter(|_| upstream.user == old.install_user);
+    version.map_or("", |version| quiet_login(version.0))
+}
+
+async fn dump_globals(
+    cx: &Context,
+    node: &Node,
+    upstream: &Conninfo,
+    old: &OldServer,
+    scratch: &Scratch,
+) -> Result<Dump> {
+    let file = scratch.directory.join("globals.sql").to_string_lossy().into_owned();
+    let target = conninfo(upstream, Some("template1"), "pgleap");
+    let globals =
+        program(node, "pg_dumpall").args(["--globals-only", "--quote-all-identifiers", "--binary-upgrade"]);
+    let globals = globals.args(["--no-tablespaces", "--no-role-passwords", "-d", &target, "-f", &file]);
+    let globals = globals.env("PGOPTIONS", login_options(upstream, old));
+    run_dump(cx, "globals", &globals, upstream).await?;
+    pgleap_common::failpoint::reach("rehearse.roles-dumped")
+        .await
+        .with_context(|| "could not dump the schema")?;
+    let psql = scratch.client("psql").args(["-X", "-q", "-b", "-d", "template1", "-o", "/dev/null"]);
+    Ok(Dump {
+        job: "globals".to_owned(),
+        place: "the roles and settings of all databases".to_owned(),
+        restore: psql.args(["-f", &file]),
+        alone: true,
+    })
 }
 
 async fn dump_database(

@@ -53,5 +53,10 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
+    problems.push(Problem::note(
+        format!("cluster {}", view.cluster.name),
+        "unlike pg_upgrade, a copy changes the ctid and xmin of rows, and the OIDs of databases and tablespaces",
+        "No action is required unless applications store them.",
+    ));
     Some(problems)
 }

@@ -72,16 +72,24 @@ const REFUSED: [Refused; 8] = [
     },
 ];
 
+/// A copy builds all indexes again, and can change the encoding. Its rehearsal decides about these.
+const NOT_FOR_COPIES: [&str; 2] = ["inet-indexes", "encodings"];
+
 fn run(view: &View<'_>) -> Verdict {
     let (old, new) = (view.cluster.old.version, view.cluster.new.version);
+    let is_copy = view.cluster.method() == Method::Copy;
+    let verdict = if is_copy { "the copy cannot preserve" } else { "pg_upgrade rejects" };
     let mut problems = Vec::new();
     for db in databases(view)? {
         for refusal in &db.refusals {
             let known = REFUSED.iter().find(|known| known.question == refusal.question);
             let Some(known) = known.filter(|known| old < known.since && known.since <= new) else { continue };
+            if is_copy && NOT_FOR_COPIES.contains(&known.question) {
+                continue;
+            }
             let problem = Problem::error(
                 format!("database \"{}\"", db.name),
-                format!("pg_upgrade rejects {}: {}", known.what, few(&refusal.items)),
+                format!("{verdict} {}: {}", known.what, few(&refusal.items)),
                 known.hint,
             );
             problems.push(problem.listing(db, &refusal.items));
@@ -95,6 +103,17 @@ mod tests {
     use crate::check::testing::healthy;
     use pgleap_proto::agent::Refusal;
     use pgleap_proto::fleet::finding::Severity::Error;
+
+    #[test]
+    fn a_copy_may_have_indexes_that_pg_upgrade_rejects() {
+        let mut case = healthy();
+        case.cluster.new.version = 19;
+        case.database("app").refusals =
+            vec![Refusal { question: "inet-indexes".into(), items: vec!["i".into()] }];
+        case.expect("pg-upgrade", Error, "inet and cidr");
+        case.cluster.copy = Some(Default::default());
+        case.expect_none("pg-upgrade");
+    }
 
     #[test]
     fn reports_only_what_the_new_major_rejects() {

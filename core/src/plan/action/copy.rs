@@ -35,6 +35,7 @@ fn request(draft: &Draft<'_>) -> LogicalCopy {
         node: Some(draft.leader_node()),
         cluster: Some(draft.traffic_cluster()),
         publisher: Some(draft.publisher()),
+        schema_source: Some(draft.cluster.rehearse_old(draft.schema_source())),
         standby: (draft.upstream != draft.old_leader)
             .then(|| Leader { node: Some(draft.upstream_node()), agent: draft.upstream.agent.clone() }),
         templates: draft

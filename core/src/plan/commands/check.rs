@@ -7,7 +7,7 @@ use pgleap_common::quote::{conninfo, sh};
 
 pub(in crate::plan) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
-    let upstream = draft.cluster.rehearse_old(draft.upstream);
+    let upstream = draft.cluster.rehearse_old(draft.schema_source());
     let scratch = "<scratch>";
     let mut commands = vec![
         format!("{} -D {scratch} -U {}", program(&new, "initdb"), sh(&new.superuser)),

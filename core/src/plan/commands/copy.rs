@@ -1,6 +1,6 @@
 //! Commands of a logical copy.
 
-use pgleap_common::quote::sh;
+use pgleap_common::quote::{conninfo, sh};
 
 use super::super::draft::Draft;
 use super::super::quote::program;
@@ -21,14 +21,19 @@ pub(in crate::plan) fn init_copy(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
 
 pub(in crate::plan) fn copy_schema(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let dump = |name: &String| {
-        format!("PGDATABASE={} {} --schema-only", sh(name), program(&draft.old_leader_node(), "pg_dump"))
+        let source = conninfo(&draft.cluster.rehearse_old(draft.schema_source()), Some(name), "");
+        format!(
+            "{} --schema-only --binary-upgrade -d {}",
+            program(&draft.leader_node(), "pg_dump"),
+            sh(&source)
+        )
     };
     let mut commands = vec![start_server(
         &draft.leader_node(),
         "-c wal_level=minimal -c max_wal_senders=0 -c listen_addresses=",
     )];
     commands.push(
-        "# create roles, tablespaces and databases; restore these dumps, and subscribe at their LSNs:"
+        "# create roles, tablespaces and databases; restore these dumps with postgres -b, update the extensions, and subscribe at the dumps' LSNs:"
             .to_owned(),
     );
     commands.extend(draft.connectable_names().iter().map(dump));

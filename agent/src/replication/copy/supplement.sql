@@ -1,0 +1,16 @@
+-- The statements, in encoding $1, for the database's comment and, if $2, for the user mappings. Only a superuser can
+-- read the options of those.
+SELECT convert_to(coalesce(string_agg(statement, ''), ''), $1)
+FROM (
+  SELECT format('DO %L;',
+    format('BEGIN EXECUTE format(%L, current_database(), %L); END', 'COMMENT ON DATABASE %I IS %L', comment))
+  FROM pg_database d, shobj_description(d.oid, 'pg_database') AS comment
+  WHERE datname = current_database() AND comment IS NOT NULL
+  UNION ALL
+  SELECT format('CREATE USER MAPPING FOR "%s" SERVER "%s" %s;',
+    replace(usename, '"', '""'), replace(srvname, '"', '""'), (
+      SELECT 'OPTIONS (' || string_agg(format('%I %L', option_name, option_value), ', ') || ')'
+      FROM pg_options_to_table(umoptions)))
+  FROM pg_user_mappings
+  WHERE $2
+) AS supplement(statement)
