@@ -40,3 +40,7 @@ CREATE USER MAPPING FOR watcher SERVER nowhere OPTIONS (user 'w', password 'it''
 CREATE USER MAPPING FOR PUBLIC SERVER nowhere;
 
 CREATE COLLATION outdated (provider = icu, locale = 'de', version = '1');
+
+-- This leaves a shell operator, which no dump contains.
+CREATE OPERATOR <~> (FUNCTION = int4eq, LEFTARG = int, RIGHTARG = int, NEGATOR = <!>);
+DROP OPERATOR <~> (int, int);

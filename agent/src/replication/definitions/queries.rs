@@ -328,7 +328,7 @@ FROM pg_cast k WHERE k.oid >= 16384 AND NOT EXISTS (SELECT FROM e
 UNION ALL SELECT 'operator', n.nspname, o.oprname::text,
   ' (' || format_type(nullif(o.oprleft, 0), NULL) || ', ' || format_type(o.oprright, NULL) || ')', '', '', \
   'FUNCTION ' || o.oprcode
-FROM pg_operator o JOIN n ON n.oid = o.oprnamespace
+FROM pg_operator o JOIN n ON n.oid = o.oprnamespace AND o.oprcode <> 0
 WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_operator'::regclass AND e.objid = o.oid)
 UNION ALL SELECT 'operator class', n.nspname, o.opcname::text, ' USING ' || m.amname, '', '', \
 'FOR TYPE ' || format_type(o.opcintype, NULL)
