@@ -153,7 +153,8 @@ impl Run {
         message: String,
         hint: String,
     ) -> Option<()> {
-        let why = "pg_upgrade restores the schema on the new major version. An error there stops the upgrade midway.";
+        let why =
+            "The operation restores the schema on the new major version. An error there stops it midway.";
         self.finding(Finding {
             check: REHEARSAL.to_owned(),
             severity: severity.into(),

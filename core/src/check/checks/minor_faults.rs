@@ -157,6 +157,7 @@ fn run(view: &View<'_>) -> Verdict {
                     note(format!("node {} on {}", node.spec.name, node.spec.host), version, "")
                 }));
             }
+            Affects::Indexes(_) if view.cluster.method() == Method::Copy => {}
             Affects::Indexes(question) => problems.extend(databases(view)?.into_iter().filter_map(|db| {
                 let names = &db.refusals.iter().find(|found| found.question == question)?.items;
                 Some(
