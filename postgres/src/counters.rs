@@ -1,6 +1,6 @@
 //! A server's counters for transaction IDs and OIDs. Applications store both, in queues and as references to large
-//! objects, so the subscriber's counters must not be behind the publisher's when it takes over. They can be advanced
-//! only by consuming values.
+//! objects, so the subscriber's counters must not be behind the publisher's when it takes over. A running server
+//! can advance them only by consuming values.
 
 use pgleap_common::pg_version::Feature;
 use pgleap_proto::agent::Counters;

@@ -153,10 +153,22 @@ impl Program {
     /// cancelled meanwhile, the program gets time to finish (see [`in_flight`]). If the program fails, its output
     /// is the error's evidence.
     pub async fn run(&self) -> Result<Printed> {
+        self.run_reading(Stdio::null()).await
+    }
+
+    /// As [`Program::run`], with an input that is short enough for the buffer of a pipe.
+    pub async fn run_with(&self, input: &str) -> Result<Printed> {
+        let pipe = std::io::pipe().and_then(|(reader, mut writer)| {
+            std::io::Write::write_all(&mut writer, input.as_bytes()).map(|()| reader)
+        });
+        self.run_reading(pipe.with_context(|| "could not create a pipe")?.into()).await
+    }
+
+    async fn run_reading(&self, input: Stdio) -> Result<Printed> {
         self.check()?;
         let starting = || format!("could not start \"{}\"", self.path.display());
         let (status, stdout, stderr) =
-            in_flight::uncancellable(self.clone().perform()).await.with_context(starting)??;
+            in_flight::uncancellable(self.clone().perform(input)).await.with_context(starting)??;
         let [stdout, stderr] = [stdout, stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
         if status.success() {
             return Ok(Printed { stdout, stderr });
@@ -214,11 +226,11 @@ impl Program {
         ended.status.success().then_some(()).ok_or_else(|| StepError::new(Code::ProgramFailed, message))
     }
 
-    async fn perform(self) -> Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
+    async fn perform(self, input: Stdio) -> Result<(ExitStatus, Vec<u8>, Vec<u8>)> {
         let path = self.path.display();
         let context = || format!("could not start \"{path}\"");
         let mut command = tokio::process::Command::from(self.command());
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(context)?;
         let (process, stdout, stderr) = (child.id(), child.stdout.take(), child.stderr.take());
         let limit = self.limit.unwrap_or(DEFAULT_TIMEOUT);

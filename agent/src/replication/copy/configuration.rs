@@ -11,7 +11,7 @@ use pgleap_host::upgrade::facts::{self, SeedFacts};
 use pgleap_host::upgrade::initdb::LocaleProvider;
 use pgleap_host::upgrade::settings::{Input, translate};
 use pgleap_host::upgrade::settings_table::FILES;
-use pgleap_postgres::sql;
+use pgleap_postgres::{counters, neighbors, sql};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::locale::Provider;
 use pgleap_proto::traffic::{ConfigurationReply, CopyOptions, Locale, SourceTablespace};
@@ -82,11 +82,15 @@ pub async fn pack(node: &Node, state_dir: &Path) -> Result<ConfigurationReply> {
         .iter()
         .map(|row| SourceTablespace { name: row.get(0), location: row.get(1) })
         .collect();
+    let counters = counters::of_primary(&session).await?;
     Ok(ConfigurationReply {
         facts: serde_json::to_vec(&facts).with_context(context)?,
         files,
         tablespaces,
         statements,
+        next_xid: counters.xid,
+        next_oid: counters.oid,
+        lsn: neighbors::wal_position(&session).await?.0,
     })
 }
 
