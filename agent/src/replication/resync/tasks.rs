@@ -27,6 +27,12 @@ const TAKE_EVENTS: &str = "
       WHEN is_start AND kind = 'r' THEN format('began to resynchronize table %s', settings ->> 'table')
     END";
 
+/// The relations that `establish` could not alter in place.
+const TAKE_RECREATED: &str = "
+    UPDATE {schema}.ddl d SET facts = d.facts - 'recreated' FROM {schema}.tasks() AS t
+    WHERE d.id = t.id AND t.facts ? 'recreated' AND d.facts ? 'recreated'
+    RETURNING 'recreated relations, whose row types have new OIDs: ' || (t.facts ->> 'recreated')";
+
 /// What the agent has to do for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
@@ -137,7 +143,7 @@ impl Tasks {
     /// The starts and outcomes of resynchronizations that no caller has reported yet.
     pub async fn take_events(&self, completed: Option<&Task>) -> Result<Vec<String>> {
         let rows = self.query(TAKE_EVENTS, &[&completed.map(|task| &task.token)]).await?;
-        Ok(rows.iter().filter_map(|row| row.get(0)).collect())
+        Ok(rows.iter().chain(&self.query(TAKE_RECREATED, &[]).await?).filter_map(|row| row.get(0)).collect())
     }
 
     pub async fn any(&self) -> Result<bool> {

@@ -183,14 +183,24 @@ LANGUAGE sql STABLE {portable} AS $$
       ) AS flag(is_set, verb, opposite)
     WHERE is_set
     UNION ALL
-    SELECT 'constraint ' || conname, CASE WHEN convalidated THEN 3 ELSE 10 END,
-      format('%s ADD CONSTRAINT %I %s', alter_table, conname, pg_get_constraintdef(k.oid)),
+    -- A partitioned index is invalid while some partitions lack it. It comes after them, so that this stays so.
+    SELECT 'constraint ' || conname, CASE WHEN NOT indisvalid THEN 8 WHEN convalidated THEN 3 ELSE 10 END,
+      format('ALTER TABLE %s%s ADD CONSTRAINT %I %s', CASE WHEN NOT indisvalid THEN 'ONLY ' END, r.name, conname,
+        pg_get_constraintdef(k.oid)),
       format('%s DROP CONSTRAINT IF EXISTS %I CASCADE', alter_table, conname),
       CASE WHEN contype = 'c' OR {schema}.has_user_code('pg_class'::regclass, ARRAY[conindid]) THEN owner END, NULL
-    FROM r, pg_constraint k WHERE conrelid = id AND contype IN ('c', 'p', 'u', 'x')
+    FROM r, pg_constraint k LEFT JOIN pg_index ON indexrelid = conindid
+    WHERE conrelid = id AND contype IN ('c', 'p', 'u', 'x')
     UNION ALL
-    SELECT 'index ' || indexrelid::regclass, 3,
-      overlay(definition PLACING ' ON ' FROM length(head) + 1 FOR CASE relkind WHEN 'p' THEN 9 ELSE 4 END),
+    SELECT 'attached index ' || inhrelid::regclass, 9,
+      format('ALTER INDEX %s ATTACH PARTITION %s', inhparent::regclass, inhrelid::regclass), NULL,
+      CASE WHEN {schema}.has_user_code('pg_class'::regclass, ARRAY[inhrelid]) THEN owner END, NULL
+    FROM r, pg_index i JOIN pg_inherits ON inhrelid = i.indexrelid JOIN pg_index above ON above.indexrelid = inhparent
+    WHERE i.indrelid = id AND (i.indisvalid OR relkind = 'p') AND NOT above.indisvalid
+    UNION ALL
+    SELECT 'index ' || indexrelid::regclass, CASE WHEN indisvalid THEN 3 ELSE 8 END,
+      overlay(
+        definition PLACING ' ON ' FROM length(head) + 1 FOR CASE WHEN relkind = 'p' AND indisvalid THEN 9 ELSE 4 END),
       format('DROP INDEX IF EXISTS %s CASCADE', indexrelid::regclass),
       CASE WHEN {schema}.has_user_code('pg_class'::regclass, ARRAY[indexrelid]) THEN owner END, NULL
     FROM r, pg_index, pg_get_indexdef(indexrelid) AS definition,
@@ -201,7 +211,7 @@ LANGUAGE sql STABLE {portable} AS $$
       )
     -- The comment of the row type has the identity that identity.rs has replaced.
     UNION ALL
-    SELECT 'replica identity', 4,
+    SELECT 'replica identity', CASE relkind WHEN 'p' THEN 9 ELSE 4 END,
       set_identity
         || CASE original WHEN 'f' THEN 'FULL' WHEN 'n' THEN 'NOTHING' ELSE 'USING INDEX ' || quote_ident(of_index) END,
       set_identity || 'DEFAULT', NULL, NULL
@@ -232,7 +242,7 @@ LANGUAGE sql STABLE {portable} AS $$
       format('DROP POLICY IF EXISTS %I ON %s', polname, r.name), owner, NULL
     FROM r, pg_policy WHERE polrelid = id
     UNION ALL
-    SELECT 'comment ' || object, CASE classoid WHEN 'pg_class'::regclass THEN 4 ELSE 12 END,
+    SELECT 'comment ' || object, CASE classoid WHEN 'pg_class'::regclass THEN 9 ELSE 12 END,
       format('COMMENT ON %s IS %L', object, description), format('COMMENT ON %s IS NULL', object), NULL, other
     FROM (
         SELECT tableoid, oid, NULL::oid FROM pg_class WHERE oid = id
@@ -253,10 +263,11 @@ LANGUAGE sql STABLE {portable} AS $$
       concat(CASE WHEN objsubid > 0 THEN 'column' ELSE replace(o.type, 'table constraint', 'constraint') END, ' ',
         o.identity) AS object
     UNION ALL
-    SELECT concat_ws(' ', privilege, grantee_name), 4,
-      format('GRANT %s TO %s%s', privilege, grantee_name,
-        CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
-      format('REVOKE %s FROM %s CASCADE', privilege, grantee_name), NULL, NULL
+    -- What a role other than the owner has granted comes later, and in the original order.
+    SELECT concat_ws(' ', privilege, grantee_name, 'by ' || other_grantor),
+      CASE WHEN other_grantor IS NULL THEN 4 ELSE 7 END,
+      format('GRANT %s TO %s%s', privilege, grantee_name, CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END),
+      format('REVOKE %s FROM %s CASCADE', privilege, grantee_name), other_grantor, NULL
     FROM (
         SELECT coalesce(relacl, acldefault('r', relowner)), ' ON ' || name FROM r
         UNION ALL SELECT attacl, format(' (%I) ON %s', attname, r.name) FROM r, a
@@ -265,9 +276,11 @@ LANGUAGE sql STABLE {portable} AS $$
         FROM {schema}.own_sequences(id) JOIN pg_class ON oid = sequence
       ) AS o(acl, object),
       aclexplode(nullif(acl, '{}')), concat(privilege_type, object) AS privilege,
-      LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END) AS g(grantee_name)
+      LATERAL (
+        SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+          (SELECT rolname FROM r, pg_authid u WHERE u.oid = grantor AND grantor <> relowner AND NOT rolsuper)
+      ) AS g(grantee_name, other_grantor)
     WHERE privilege_type <> 'MAINTAIN' OR grantee <> (SELECT relowner FROM r)
-    GROUP BY privilege, grantee_name
     UNION ALL
     SELECT 'parent ' || parent, 5,
       CASE
@@ -280,10 +293,37 @@ LANGUAGE sql STABLE {portable} AS $$
         ELSE format('%s NO INHERIT %s', alter_table, parent)
       END,
       CASE WHEN relispartition AND NOT {schema}.has_other_owner(id) THEN owner END, NULL
-    FROM r, pg_inherits, LATERAL (SELECT inhparent::regclass) AS p(parent)
-    WHERE inhrelid = id
+    FROM r, (SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno) AS p(parent)
     -- Those of stage 6 are never removed, because a publisher with SQL version 2 or 3 does not describe them.
     UNION ALL SELECT m.key, 6, m.statement, NULL, NULL, NULL FROM {schema}.memberships(id) AS m
+    -- INHERIT leaves columns and constraints local, so that they would remain when the parent drops them.
+    UNION ALL
+    SELECT 'inherited column ' || attname, 6,
+      format(
+        'WITH a AS (UPDATE pg_attribute SET attislocal = %L WHERE (attrelid, attname) = (%L::regclass, %L) '
+        'AND attinhcount > 0 RETURNING attrelid, attnum, attislocal) '
+        'UPDATE pg_constraint SET conislocal = attislocal FROM a '
+        'WHERE (conrelid, contype, conkey[1]) = (attrelid, ''n'', attnum) AND coninhcount > 0',
+        attislocal, r.name, attname),
+      NULL, NULL, NULL
+    FROM r, a WHERE attinhcount > 0 AND NOT relispartition
+    UNION ALL
+    SELECT 'inherited constraint ' || conname, 12,
+      format(
+        'UPDATE pg_constraint SET conislocal = %L WHERE (conrelid, conname) = (%L::regclass, %L) AND coninhcount > 0',
+        conislocal, r.name, conname),
+      NULL, NULL, NULL
+    FROM r, pg_constraint WHERE conrelid = id AND coninhcount > 0 AND NOT relispartition
+    UNION ALL
+    SELECT 'unlogged sequence ' || sequence, 6, format('ALTER SEQUENCE %s SET UNLOGGED', sequence), NULL, NULL, NULL
+    FROM {schema}.own_sequences(id) JOIN pg_class ON oid = sequence WHERE relpersistence = 'u'
+    UNION ALL
+    SELECT 'type', 6, format('%s OF %s', alter_table, reloftype::regtype), NULL, NULL, NULL FROM r WHERE reloftype <> 0
+    UNION ALL
+    SELECT format('target %s of %s', attnum, indexrelid::regclass), 6,
+      format('ALTER INDEX %s ALTER %s SET STATISTICS %s', indexrelid::regclass, attnum, attstattarget), NULL, NULL, NULL
+    FROM pg_index JOIN pg_attribute ON attrelid = indexrelid
+    WHERE indrelid = id AND indisvalid AND attstattarget >= 0 AND indkey[attnum - 1] = 0
     UNION ALL
     SELECT format('option %s of %s', option_name, attname), 6,
       alter_column || format('SET (%I = %L)', option_name, option_value), NULL, NULL, NULL
@@ -300,7 +340,7 @@ LANGUAGE sql STABLE {portable} AS $$
       LATERAL (SELECT attname, alter_column, attcompression AS method FROM a) AS c
     WHERE method IN ('p', 'l')
     UNION ALL
-    SELECT 'tablespace of ' || indexrelid::regclass, 6, move, NULL, NULL, NULL
+    SELECT 'tablespace of ' || indexrelid::regclass, CASE WHEN indisvalid THEN 6 ELSE 9 END, move, NULL, NULL, NULL
     FROM r, pg_index, {schema}.move_index(indexrelid) AS move
     WHERE indrelid = id AND (indisvalid OR relkind = 'p') AND move IS NOT NULL
     UNION ALL
@@ -354,6 +394,13 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT 'RULE', rulename, ev_enabled, rtrim(pg_get_ruledef(oid), ';'), true
         FROM pg_rewrite WHERE ev_class = id AND rulename <> '_RETURN'
       ) AS fired(kind, name, enabled, definition, has_expression)
+    -- Before version 15, the triggers that partitions inherit are internal.
+    UNION ALL
+    SELECT 'inherited trigger ' || tgname, 11,
+      format('ALTER TABLE ONLY %s %s TRIGGER %I', r.name,
+        jsonb_object('{O,ENABLE,D,DISABLE,R,ENABLE REPLICA,A,ENABLE ALWAYS}') ->> tgenabled::text, tgname),
+      NULL, NULL, NULL
+    FROM r, pg_trigger WHERE tgrelid = id AND @tgparentid(pg_trigger) <> 0 AND (NOT tgisinternal OR tgfoid >= 16384)
     -- The publisher has validated the key. Only a partitioned table has to do that again, as its owner.
     UNION ALL
     SELECT format('foreign key %s of %s', conname, of_table), 11,
@@ -423,7 +470,10 @@ CREATE FUNCTION {schema}.definitions(root oid) RETURNS jsonb LANGUAGE sql STABLE
       'statement', CASE relkind
         WHEN 'v' THEN format('CREATE VIEW %s AS %s', id::regclass, pg_get_viewdef(id))
         WHEN 'm'
-          THEN format('CREATE MATERIALIZED VIEW %s AS %s WITH NO DATA', id::regclass, rtrim(pg_get_viewdef(id), ';'))
+          THEN format('CREATE MATERIALIZED VIEW %s%s%s AS %s WITH NO DATA', id::regclass,
+            (SELECT ' USING ' || quote_ident(amname) FROM pg_am WHERE oid = relam AND amname <> 'heap'),
+            (SELECT ' TABLESPACE ' || quote_ident(spcname) FROM pg_tablespace WHERE oid = reltablespace),
+            rtrim(pg_get_viewdef(id), ';'))
         ELSE concat({schema}.create_table(id),
           (
             SELECT string_agg(
@@ -459,36 +509,6 @@ BEGIN
   ELSE PERFORM {schema}.run_as((part ->> 'role')::name, part ->> 'statement', '{"search_path": "pg_catalog"}'); END IF;
 END $$;
 
--- Drops those of the tables whose shape differs, and their descendants. Views and foreign keys that depend on them are
--- dropped too, because `definitions` has them. Anything else that depends on them is an error.
-CREATE FUNCTION {schema}.drop_misshapen(definitions jsonb) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  tables oid[] := ARRAY(
-    SELECT DISTINCT unnest({schema}.with_descendants(id))
-    FROM jsonb_array_elements(definitions) AS d, {schema}.relation(d -> 'name') AS id
-    WHERE d ->> 'kind' IN ('r', 'p') AND {schema}.shape(id) <> d ->> 'shape'
-  );
-  statement text;
-BEGIN
-  IF tables = '{}' THEN RETURN; END IF;
-  FOREACH statement IN ARRAY ARRAY(
-    (
-      SELECT format('DROP %sVIEW %s', CASE d ->> 'kind' WHEN 'm' THEN 'MATERIALIZED ' END, id::regclass)
-      FROM jsonb_array_elements(definitions) WITH ORDINALITY AS e(d, at), {schema}.relation(d -> 'name') AS id
-      WHERE d ->> 'kind' IN ('v', 'm') AND id IS NOT NULL
-      ORDER BY at DESC
-    )
-    UNION ALL SELECT removal FROM unnest(tables) AS t, {schema}.parts(t) WHERE key ^@ 'foreign key '
-    UNION ALL
-    SELECT format('ALTER SEQUENCE %s OWNED BY NONE', sequence)
-    FROM unnest(tables) AS t, {schema}.own_sequences(t)
-    WHERE identity IS NULL)
-  LOOP
-    EXECUTE statement;
-  END LOOP;
-  EXECUTE 'DROP TABLE ' || array_to_string(tables::regclass[], ', ');
-END $$;
-
 -- Makes the relations as their definitions say. Before the copy, it empties the tables and leaves the late parts out.
 -- A view that exists is left alone. So is a foreign key whose other table is not usable; that table brings it along.
 CREATE FUNCTION {schema}.establish(definitions jsonb, before_copy boolean) RETURNS void LANGUAGE plpgsql AS $$
@@ -509,13 +529,21 @@ DECLARE
       {schema}.not_null_names({schema}.relation(d -> 'name')) || coalesce(d -> 'not_null_names', '{}'))
     FROM jsonb_array_elements(definitions) AS d
   );
+  former oid[] := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(definitions) AS d);
+  -- A NOT VALID constraint cannot wait for the copy if a parent that is not copied requires it.
+  required text[] := ARRAY(
+    SELECT CASE contype WHEN 'c' THEN 'constraint ' ELSE 'unvalidated not null ' END || replace(conname, '"', '')
+    FROM jsonb_array_elements(definitions) AS d, jsonb_array_elements(nullif(d -> 'ancestors', 'null')) AS name,
+      {schema}.relation(name) AS parent JOIN pg_constraint ON conrelid = parent
+    WHERE array_position(former, parent) IS NULL AND contype IN ('c', 'n') AND NOT convalidated AND NOT connoinherit
+  );
   one record;
 BEGIN
   PERFORM {schema}.set_muted(false);
   IF before_copy THEN PERFORM {schema}.drop_misshapen(definitions); END IF;
   FOR definition IN SELECT * FROM jsonb_array_elements(definitions) LOOP
     id := {schema}.relation(definition -> 'name');
-    CONTINUE WHEN definition ->> 'kind' IN ('v', 'm') AND id IS NOT NULL;
+    CONTINUE WHEN definition ->> 'kind' IN ('v', 'm') AND (id IS NOT NULL OR before_copy);
     IF id IS NULL THEN
       PERFORM {schema}.run_part(definition);
       id := {schema}.relation(definition -> 'name');
@@ -527,7 +555,10 @@ BEGIN
     PERFORM {schema}.rename_not_null(id, {schema}.not_null_names({schema}.relation(definition #> '{ancestors,0}'))
       || (not_null_names -> (definition ->> 'name')));
     ids := ids || id;
-    wanted := array_append(wanted, coalesce(nullif(definition -> 'parts', 'null'), '[]'));
+    wanted := array_append(wanted, to_jsonb(ARRAY(
+      SELECT CASE WHEN p ->> 'key' = ANY (required) THEN p || '{"stage": 3}' ELSE p END
+      FROM jsonb_array_elements(nullif(definition -> 'parts', 'null')) AS p
+    )));
   END LOOP;
   PERFORM {schema}.refuse_untrusted_partitions(
     ids || ARRAY(
@@ -543,12 +574,12 @@ BEGIN
     definitions @> '[{"has_other_owner": true}]'
       OR EXISTS (SELECT FROM unnest(ids) AS t WHERE {schema}.has_other_owner(t)));
   FOR one IN
-    SELECT p.removal AS statement, CASE p.stage WHEN 5 THEN p.role END AS role
-    FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), {schema}.parts(r.id) AS p
+    SELECT p.removal AS statement, CASE WHEN p.stage IN (5, 7) THEN p.role END AS role
+    FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), {schema}.parts(r.id) WITH ORDINALITY AS p
     WHERE p.removal IS NOT NULL AND NOT {schema}.is_unusable({schema}.relation(p.other), ids)
-      AND (before_copy AND p.stage = 10
+      AND (before_copy AND p.stage = 10 AND p.key <> ALL (required)
         OR NOT r.parts @> jsonb_build_array(jsonb_build_object('key', p.key, 'state', p.state)))
-    ORDER BY p.stage DESC, r.at
+    ORDER BY p.stage DESC, r.at, p.ordinality DESC
   LOOP
     PERFORM {schema}.run_part(to_jsonb(one));
   END LOOP;
@@ -556,7 +587,7 @@ BEGIN
   FOR one IN
     SELECT DISTINCT (p -> 'stage')::int AS stage, r.at, r.id
     FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), jsonb_array_elements(r.parts) AS p
-    WHERE NOT before_copy OR (p -> 'stage')::int < 10 OR (SELECT relkind = 'v' FROM pg_class WHERE oid = r.id)
+    WHERE NOT before_copy OR (p -> 'stage')::int < 10
     ORDER BY 1, 2 DESC
   LOOP
     FOREACH definition IN ARRAY ARRAY(
@@ -567,11 +598,23 @@ BEGIN
     ) LOOP
       CONTINUE WHEN definition ->> 'key' ^@ 'MAINTAIN ' AND current_setting('server_version_num')::int < 170000;
       CONTINUE WHEN definition ->> 'key' ^@ 'compression ' AND {schema}.major() < 14;
+      CONTINUE WHEN definition ->> 'key' ^@ 'unlogged sequence ' AND {schema}.major() < 15;
       CONTINUE WHEN definition ->> 'key' ^@ 'unvalidated not null ' AND {schema}.major() < 18;
       PERFORM {schema}.run_part(definition);
     END LOOP;
   END LOOP;
   PERFORM {schema}.run_part(m) FROM unnest(own) AS m;
+  IF before_copy THEN
+    -- A view with GROUP BY may need a primary key.
+    PERFORM {schema}.establish(jsonb_agg(d), false)
+    FROM jsonb_array_elements(definitions) AS d WHERE d ->> 'kind' IN ('v', 'm') HAVING count(*) > 0;
+    PERFORM {schema}.set_muted(false);
+    -- For the agent's event.
+    PERFORM {schema}.set_task(ids[1], 'RESYNC', 'stale',
+      jsonb_build_object('recreated', string_agg(t::regclass::text, ', ')))
+    FROM jsonb_array_elements(definitions) AS d, {schema}.relation(d -> 'name') AS t
+    WHERE array_position(former, t) IS NULL HAVING count(*) > 0;
+  END IF;
   PERFORM {schema}.renew_identity(t) FROM unnest({schema}.logged(ids)) AS t;
   PERFORM {schema}.note_triggers(ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (ids)), true);
   PERFORM {schema}.set_muted(true);
