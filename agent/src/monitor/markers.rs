@@ -118,7 +118,9 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
     let mut incomplete: Option<String> = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
-            "SELECT coalesce('table ' || (settings ->> 'table'), CASE tag WHEN 'GAP' THEN 'a gap' ELSE 'maintenance' END) FROM {schema}.ddl \
+            "SELECT coalesce('table ' || (settings ->> 'table'), \
+               CASE tag WHEN 'GAP' THEN 'a gap' WHEN 'MAINTENANCE' THEN 'maintenance' \
+                 ELSE 'index ' || (facts ->> 'object') END) FROM {schema}.ddl \
              WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
         incomplete =

@@ -1,7 +1,7 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such
 //! statements every few seconds, which misses the last ones before the fence.
 
-use pgleap_common::statements::ddl::{COMPARE, GAP, MAINTENANCE, RESYNC};
+use pgleap_common::statements::ddl::{COMPARE, GAP, MAINTENANCE, REINDEX, RESYNC};
 use pgleap_host::upgrade::altered_settings::NOTICE_PREFIX;
 use pgleap_postgres::sql::{ident, literal};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -14,9 +14,10 @@ use crate::replication::view::View;
 /// The condition for rows of the table `ddl`. A switchover applies settings itself.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
 
-/// The condition for rows that stand for a gap, or for a table without all its rows, triggers and keys.
+/// The condition for rows that stand for a gap, a table without all its rows, triggers and keys, an index that may
+/// have wrong entries, or maintenance that is running.
 pub(crate) const IS_INCOMPLETE: &str = "(tag = 'GAP' OR tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying') \
-    OR tag = 'MAINTENANCE' AND outcome = 'pending')";
+    OR tag = 'REINDEX' AND facts ? 'is_suspect' OR tag = 'MAINTENANCE' AND outcome = 'pending')";
 
 /// The prepared query of one database. None: the operation does not replicate DDL.
 pub(super) struct LeftDdl(Option<Statement>);
@@ -61,6 +62,11 @@ impl LeftDdl {
             );
             return Err(StepError::new(Code::DdlNotReplicated, message)
                 .with_hint("Wait for the result, or pass \"--accept ddl\"."));
+        }
+        if tag == REINDEX {
+            let (database, node) = (&database.facts.database, &view.node().name);
+            let message = format!("an index in database \"{database}\" has yet to be rebuilt on node {node}");
+            return Err(StepError::new(Code::DdlNotReplicated, message).with_hint(STATUS_HINT));
         }
         let tag = match tag.as_str() {
             RESYNC => "a change of a table that is being resynchronized",

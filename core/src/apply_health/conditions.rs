@@ -90,6 +90,12 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
             ),
             format!("Fix the cause, and then run \"{}\".", resync(follower.cluster, database, subject)),
         ),
+        Code::DdlStillRunning if command == "REINDEX" => (
+            format!(
+                "index {subject} is being rebuilt on {name}, because rows were missing when it was written"
+            ),
+            format!("Wait until that has completed. To keep the index as it is, run {done}."),
+        ),
         Code::DdlStillRunning => (
             format!("{name} is still running {what}, which has completed on the {writer} cluster"),
             WAIT.into(),

@@ -23,6 +23,8 @@ pub struct ClusterOptions {
     pub fsync: bool,
     /// More arguments for `initdb`.
     pub initdb: Vec<String>,
+    /// Arguments for `pg_resetwal`, which gives the cluster a history.
+    pub resetwal: Vec<String>,
     /// More lines of `postgresql.conf`.
     pub settings: Vec<(String, String)>,
     /// Names of the tablespaces to create.
@@ -39,6 +41,7 @@ impl Default for ClusterOptions {
             checksums: true,
             fsync: false,
             initdb: Vec::new(),
+            resetwal: Vec::new(),
             settings: Vec::new(),
             tablespaces: Vec::new(),
             patroni: None,
@@ -114,6 +117,12 @@ impl Cluster {
         }
         arguments.extend(self.options.initdb.iter().map(String::as_str));
         base.run(primary.bin_dir.join("initdb"), &arguments).await?;
+        if !self.options.resetwal.is_empty() {
+            let directory = primary.data_dir.to_string_lossy();
+            let arguments =
+                Vec::from_iter(self.options.resetwal.iter().map(String::as_str).chain([&*directory]));
+            base.run(primary.bin_dir.join("pg_resetwal"), &arguments).await?;
+        }
 
         base.user.write(&primary.data_dir.join("pg_hba.conf"), &hba(&base.network.range()), 0o600)?;
         let mut conf = std::fs::read_to_string(primary.data_dir.join("postgresql.conf"))?;

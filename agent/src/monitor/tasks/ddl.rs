@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use pgleap_common::statements::ddl::GAP;
+use pgleap_common::statements::ddl::{GAP, REINDEX};
 use pgleap_host::task::Task;
 use pgleap_host::upgrade::altered_settings;
 use pgleap_postgres::shared;
@@ -13,13 +13,21 @@ use pgleap_proto::traffic::Condition;
 use pgleap_system::error::redact::redacted;
 use pgleap_system::error::retry::Failures;
 use pgleap_system::error::{Code, Result, WithContext};
+use tokio_postgres::Row;
 
+use super::reindex;
 use crate::monitor::node::{MonitoredNode, Source};
 use crate::replication::globals::user_mappings;
 use crate::switchover::left_ddl::IS_LEFT;
 
 /// The most statements that one database reports.
 const MAX_STATEMENTS: i64 = 50;
+
+/// Postpones a statement that reads tables while some lack rows. Unlike `later`, `pending` makes no DDL wait, which
+/// would keep those rows from arriving.
+const POSTPONE: &str = "UPDATE {ddl} SET outcome = 'pending' \
+    WHERE id = $1::text::uuid AND outcome IN ('later', 'pending') AND tag ~ '^REINDEX|MATERIALIZED VIEW$' AND EXISTS ( \
+      SELECT FROM {ddl} WHERE outcome <> 'done' AND tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying'))";
 
 /// Updates the conditions for the statements that are left. There are none on a publisher, and in operations of the first release.
 pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()> {
@@ -47,7 +55,8 @@ pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()
         }
         let sql = format!(
             "SELECT id::text, tag, coalesce(settings ->> 'table', facts ->> 'object', ''), outcome FROM {table} \
-             WHERE {IS_LEFT} ORDER BY tag <> '{GAP}', outcome <> 'pending', tag = 'COMPARE', at LIMIT {MAX_STATEMENTS}"
+             WHERE {IS_LEFT} ORDER BY tag <> '{GAP}', tag = '{REINDEX}', outcome <> 'pending', tag = 'COMPARE', at \
+             LIMIT {MAX_STATEMENTS}"
         );
         let rows = match session.query(&sql, &[]).await {
             Ok(rows) => rows,
@@ -87,21 +96,34 @@ impl Deferred {
 #[async_trait]
 impl Task for Deferred {
     async fn round(&mut self) -> Result<()> {
+        for next in self.monitored.conditions().into_iter().filter(|one| one.is(Code::DdlStillRunning)) {
+            if self.attend(next).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Deferred {
+    /// Returns false if the statement has to wait.
+    async fn attend(&mut self, next: Condition) -> Result<bool> {
         let monitored = &self.monitored;
-        let Some(next) = monitored.conditions().into_iter().find(|one| one.is(Code::DdlStillRunning)) else {
-            return Ok(());
-        };
         let session = sql::connect(&monitored.node, &next.database).await?;
         let table = format!("{}.ddl", ident(&monitored.cluster.tag));
+        let (postpone, context) = (POSTPONE.replace("{ddl}", &table), || "could not read deferred DDL");
+        if session.execute(&postpone, &[&next.id]).await.with_context(context)? > 0 {
+            return Ok(false);
+        }
         // The server continues a statement whose agent has gone. What a user typed must not run as superuser.
         let sql = format!(
-            "SELECT coalesce(facts ->> 'later', ''), pg_try_advisory_lock(hashtextextended($1, 0)) FROM {table} \
-             WHERE id = $1::text::uuid AND outcome = 'later'"
+            "SELECT coalesce(facts ->> 'later', '') AS statement, coalesce((facts ->> 'index')::oid, 0) AS index, \
+               pg_try_advisory_lock(hashtextextended($1, 0)) AS is_free \
+             FROM {table} WHERE id = $1::text::uuid AND outcome IN ('later', 'pending')"
         );
-        let row =
-            session.query_opt(&sql, &[&next.id]).await.with_context(|| "could not read deferred DDL")?;
-        let Some(row) = row.filter(|row| row.get(1)) else { return Ok(()) };
-        let outcome = match run(monitored, &session, &next, row.get(0)).await {
+        let row = session.query_opt(&sql, &[&next.id]).await.with_context(context)?;
+        let Some(row) = row.filter(|row| row.get("is_free")) else { return Ok(true) };
+        let outcome = match run(monitored, &session, &next, &row).await {
             Ok(()) => "done".to_owned(),
             Err(error) if self.failures.allow_retry(&error) && !error.is_permanent() => return Err(error),
             Err(error) => format!("failed: {error}"),
@@ -109,7 +131,13 @@ impl Task for Deferred {
         self.failures = Failures::default();
         // Users' code may have run in the first session.
         let other = sql::connect(&monitored.node, &next.database).await?;
-        let sql = format!("UPDATE {table} SET outcome = $1 WHERE id = $2::text::uuid AND outcome = 'later'");
+        // A resynchronization that has begun meanwhile requests its own rebuilds.
+        if next.command != REINDEX && other.execute(&postpone, &[&next.id]).await.with_context(context)? > 0 {
+            return Ok(true);
+        }
+        let sql = format!(
+            "UPDATE {table} SET outcome = $1 WHERE id = $2::text::uuid AND outcome IN ('later', 'pending')"
+        );
         other
             .execute(&sql, &[&outcome, &next.id])
             .await
@@ -118,17 +146,18 @@ impl Task for Deferred {
         monitored.record_event(&format!(
             "ran {command} of {subject} in database \"{database}\" beside replication: {outcome}"
         ));
-        list(monitored.clone()).await
+        list(monitored.clone()).await.map(|()| true)
     }
 }
 
-async fn run(monitored: &MonitoredNode, session: &Session, left: &Condition, statement: &str) -> Result<()> {
+async fn run(monitored: &MonitoredNode, session: &Session, left: &Condition, row: &Row) -> Result<()> {
     let MonitoredNode { node, cluster, side, tls, .. } = monitored;
     let context = || format!("could not run {} in the background", left.command);
     match left.command.as_str() {
         "CREATE USER MAPPING" | "ALTER USER MAPPING" => {
             return user_mappings::copy_options(cluster, *side, tls, node, &left.database).await;
         }
+        REINDEX => return reindex::run(session, row.get("index"), &left.subject).await.with_context(context),
         // An interrupted run may have completed the index, or left an invalid one.
         "CREATE INDEX" => {
             let sql = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($1)";
@@ -144,7 +173,7 @@ async fn run(monitored: &MonitoredNode, session: &Session, left: &Condition, sta
         }
         _ => {}
     }
-    session.batch_execute(&concurrently(statement)).await.with_context(context)
+    session.batch_execute(&concurrently(row.get("statement"))).await.with_context(context)
 }
 
 /// Rewrites an index definition, as the server prints it, so that it does not block writes.

@@ -15,6 +15,7 @@ mod migration;
 pub(super) mod own_slots;
 mod promotion;
 mod ranges;
+mod reindex;
 pub mod resync;
 mod sample;
 mod schema_copies;

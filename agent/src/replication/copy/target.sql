@@ -8,7 +8,8 @@ BEGIN
   WHERE relhastriggers AND relkind = 'r' AND oid IN (SELECT confrelid FROM pg_constraint WHERE contype = 'f');
 END $$;
 
--- Extensions and event triggers may have filled tables that are empty on the publisher.
+-- Extensions and event triggers may have filled tables that are empty on the publisher. An empty table whose functions
+-- read others must not receive changes yet.
 CREATE FUNCTION {copy}.start(sizes jsonb) RETURNS void LANGUAGE plpgsql SET session_replication_role = origin AS $$
 BEGIN
   INSERT INTO {schema}.ddl (tag, settings, facts, outcome)
@@ -19,7 +20,7 @@ BEGIN
     LEFT JOIN jsonb_array_elements(sizes) AS size ON (size ->> 0, size ->> 1) = (nspname::text, relname::text)
   WHERE CASE
     WHEN {schema}.is_replicated(nspname) AND {schema}.logged(ARRAY[c.oid]) <> '{}'
-      THEN size IS NOT NULL OR pg_relation_size(c.oid) > 0
+      THEN size IS NOT NULL OR pg_relation_size(c.oid) > 0 OR c.oid IN (SELECT reader FROM {schema}.readers())
     ELSE relkind = 'm'
   END;
   DELETE FROM pg_subscription_rel WHERE srrelid IN (SELECT relation FROM {schema}.tasks());
@@ -205,6 +206,8 @@ BEGIN
   FROM {copy}.tables JOIN pg_class ON oid = relation
   WHERE relkind = 'r';
   UPDATE {schema}.ddl SET facts = facts || '{"step": "loaded"}' FROM {copy}.tables WHERE id = task;
+  PERFORM {schema}.repair_readers(array_agg(relation) || 0::oid, array_agg(relation))
+  FROM {copy}.tables HAVING count(*) > 0;
   DELETE FROM {copy}.tables;
 END $$;
 

@@ -23,10 +23,12 @@ use super::{reader, wave_table};
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The limit bounds the agent's memory. The configuration tables of extensions get a wave of their own, because the
-/// input of a value may read them, as PostGIS reads `spatial_ref_sys`.
+/// input of a value may read them, as PostGIS reads `spatial_ref_sys`. A table whose functions read others is left to
+/// a later wave than those.
 const WAITING: &str = "SELECT relation, task::text, of_schema, name, bytes, is_started FROM ( \
       SELECT *, bool_or(is_first) OVER () AS has_first FROM {copy}.waiting, \
         CAST(relation IN (SELECT unnest(extconfig) FROM pg_extension) AS boolean) AS is_first \
+      WHERE is_started OR relation NOT IN (SELECT unnest({schema}.waiting_readers('{unloaded}'))) \
     ) AS due WHERE is_started OR is_first = has_first \
     ORDER BY is_started DESC, bytes DESC LIMIT 2000";
 

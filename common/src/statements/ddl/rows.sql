@@ -68,6 +68,8 @@ BEGIN
     -- A materialized view whose CREATE has failed, which `pgleap status` reports, or a table whose rows will be copied.
     NULL;
   ELSIF NEW.columns IS NOT NULL THEN
+    PERFORM {schema}.remember('was missing',
+      to_jsonb({schema}.logged(ARRAY[relation]) = '{}' AND pg_relation_size(relation) = 0));
     saved := {schema}.empty_without_checks(relation, keep_readers);
     PERFORM {schema}.remember('checks', saved), {schema}.open_sandbox(owner);
     EXECUTE format(
@@ -96,6 +98,7 @@ BEGIN
   ELSE
     DROP VIEW pg_temp.pgleap_rows;
     PERFORM {schema}.restore_checks(relation, {schema}.recall('checks'));
+    PERFORM {schema}.after_refill(relation, {schema}.recall('was missing') = 'true') WHERE NOT keep_readers;
     UPDATE {schema}.ddl SET outcome = 'done'
     WHERE outcome <> 'done'
       AND CASE
