@@ -50,6 +50,10 @@ setup-oldest-major:
 setup-newest-major:
 	tests/setup/servers.sh 19
 
+.PHONY: setup-pgvector
+setup-pgvector:
+	tests/setup/servers.sh 16
+
 setup-metrics:
 	tests/setup/packages.sh prometheus
 
@@ -125,7 +129,7 @@ $(GROUPS:%=test-%): test-%: build-tests
 	tests/nextest.sh $* $(TEST)
 
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
-test-agent: setup-oldest-major setup-newest-major
+test-agent: setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses

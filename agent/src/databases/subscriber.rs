@@ -76,7 +76,11 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     database.install(name).await?;
     database.subscribe(server, name, dump.lsn).await?;
     let session = sql::connect(view.node(), name).await?;
-    let tasks = format!("SELECT {schema}.resync($1::text::jsonb, true), {schema}.compare_all()");
+    // An empty table whose functions read others must not receive changes yet.
+    let tasks = format!(
+        "SELECT {schema}.resync($1::text::jsonb || coalesce(readers, '[]'), true), {schema}.compare_all() \
+         FROM {schema}.outlines(ARRAY(SELECT reader FROM {schema}.readers())) AS readers"
+    );
     session.execute(&tasks, &[&dump.outlines]).await.with_context(|| database.context())?;
     // Extensions may have filled their tables.
     let release = format!(

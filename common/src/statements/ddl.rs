@@ -22,6 +22,8 @@ pub const RESYNC: &str = "RESYNC";
 pub const LOADING_LSN: &str = "FFFFFFFF/FFFFFFFF";
 /// The tag of a row that stands for the comparison of a rewritten table.
 pub const COMPARE: &str = "COMPARE";
+/// The tag of a row that stands for an index that the agent has to rebuild.
+pub const REINDEX: &str = "REINDEX";
 /// The tag of a row that stands for a gap in replication.
 pub const GAP: &str = "GAP";
 /// The tag of a row that stands for a script of `pgleap ddl run`, or for maintenance that was undone.
@@ -32,7 +34,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 34] = [
+const FUNCTIONS: [&str; 37] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -55,6 +57,9 @@ const FUNCTIONS: [&str; 34] = [
     include_str!("ddl/foreign_keys.sql"),
     include_str!("ddl/apply.sql"),
     include_str!("ddl/definition.sql"),
+    include_str!("ddl/reshape.sql"),
+    include_str!("ddl/readers.sql"),
+    include_str!("ddl/reindex.sql"),
     include_str!("ddl/resync.sql"),
     include_str!("ddl/resync_load.sql"),
     include_str!("ddl/resync_publisher.sql"),

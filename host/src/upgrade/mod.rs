@@ -8,6 +8,7 @@ pub mod altered_settings;
 pub mod config_copy;
 pub mod config_file;
 pub mod configure;
+pub mod counters;
 pub mod durability;
 pub mod evidence;
 pub mod facts;

@@ -31,6 +31,7 @@ mod check_server;
 mod clients;
 mod continuity;
 mod copy;
+mod copy_history;
 mod copy_schema;
 mod crash_matrix;
 mod databases;

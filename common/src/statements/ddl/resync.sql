@@ -270,6 +270,7 @@ BEGIN
       FROM {schema}.tasks() AS t
       WHERE t.step = 'copying' AND t.relation = ANY (ids || {schema}.with_descendants(task.relation))
         AND NOT {schema}.is_copying(t.relation);
+      PERFORM {schema}.retrain_indexes(ids), {schema}.repair_readers(ids || 0::oid, '{}');
       PERFORM {schema}.quote_in_copies(false)
       WHERE NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step = 'copying');
       -- The tables now have what earlier statements failed to give them.
@@ -424,10 +425,13 @@ $$;
 CREATE FUNCTION {schema}.due_tasks()
 RETURNS TABLE (token text, of_table text, action text, argument text)
 LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
-DECLARE task record;
+DECLARE
+  task record;
+  readers oid[];
 BEGIN
   IF NOT {schema}.is_subscriber() OR NOT EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN; END IF;
   PERFORM {schema}.supervise_copies();
+  readers := (SELECT {schema}.waiting_readers('{stale, copying}') FROM {schema}.tasks() WHERE step = 'stale' LIMIT 1);
   FOR task IN
     SELECT t.*, d.outcome, {schema}.names(ARRAY[t.relation]) -> 0 AS name
     FROM {schema}.tasks() AS t JOIN {schema}.ddl d USING (id)
@@ -485,6 +489,8 @@ BEGIN
       )
     THEN
       argument := 'waiting for its parent or its partitions';
+    ELSIF task.step = 'stale' AND task.relation = ANY (readers) THEN
+      argument := 'waiting for the tables that its functions read';
     ELSE
       action := 'ask';
       argument := jsonb_build_object(

@@ -12,11 +12,11 @@ pub(in crate::plan) fn check_conversion(_: &Draft<'_>, _: &NewNodeSpec) -> Vec<S
 }
 
 pub(in crate::plan) fn init_copy(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
-    vec![format!(
-        "{} -D {}   # with the choices in [cluster.copy]",
-        program(&draft.leader_node(), "initdb"),
-        sh(&node.data_dir)
-    )]
+    let run = |name| format!("{} -D {}", program(&draft.leader_node(), name), sh(&node.data_dir));
+    vec![
+        format!("{}   # with the choices in [cluster.copy]", run("initdb")),
+        format!("{}   # with the old primary's transaction ID, OID and WAL position", run("pg_resetwal")),
+    ]
 }
 
 pub(in crate::plan) fn copy_schema(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
