@@ -8,7 +8,9 @@ pub fn comparable(dump: &str) -> Vec<String> {
         |line: &str| ["--", "\\", "SET ", "SELECT pg_catalog"].iter().any(|start| line.starts_with(start));
     let (mut lines, mut view) = (Vec::new(), false);
     for line in dump.lines().filter(|line| !(line.is_empty() || noise(line))) {
-        view |= ["CREATE VIEW", "CREATE MATERIALIZED VIEW"].iter().any(|start| line.starts_with(start));
+        view |= ["CREATE VIEW", "CREATE OR REPLACE VIEW", "CREATE MATERIALIZED VIEW"]
+            .iter()
+            .any(|start| line.starts_with(start));
         lines.push(if view { unqualified(line) } else { without_names_of_not_null(line) });
         view &= !line.ends_with(';');
     }
