@@ -4,7 +4,6 @@ use std::path::Path;
 
 use pgleap_host::upgrade::counters;
 use pgleap_proto::Lsn;
-use pgleap_proto::agent::Counters;
 
 use crate::postgres::Cluster;
 use crate::{majors, scenario};
@@ -18,7 +17,18 @@ fn any_counters_give_a_cluster_that_survives_a_crash() {
                 let server = Cluster::start("new", major, &bin, "");
                 let data = server.node.data_dir.as_str();
                 server.run("pg_ctl", &["-D", data, "-w", "-s", "stop"]);
-                counters::set(&server.node, Path::new(data), Counters { xid, oid }, Lsn(lsn)).await.unwrap();
+                let (node, directory) = (&server.node, Path::new(data));
+                counters::set_xid(node, directory, xid).await.unwrap();
+                counters::set_oid_and_wal(node, directory, oid, Lsn(lsn)).await.unwrap();
+                // As if pg_resetwal had been killed before it wrote the new segment.
+                for entry in directory.join("pg_wal").read_dir().unwrap() {
+                    let path = entry.unwrap().path();
+                    if path.is_file() && xid % 2 == 1 {
+                        std::fs::remove_file(path).unwrap();
+                        counters::repair(node, directory).await.unwrap();
+                        break;
+                    }
+                }
                 server.run("pg_ctl", &["-D", data, "-l", &format!("{data}/server.log"), "-w", "-s", "start"]);
                 server.sql("template1", "CREATE DATABASE d TEMPLATE template0");
                 server.sql("d", "CREATE TABLE t AS SELECT txid_current() AS xid");

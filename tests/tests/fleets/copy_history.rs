@@ -12,7 +12,9 @@ const SCHEMA: &str = "CREATE TABLE rate (name text PRIMARY KEY, factor int); INS
     CREATE TABLE indexed (id int PRIMARY KEY, name text); INSERT INTO indexed SELECT generate_series(1, 30000), 'a';
     CREATE TABLE checked (LIKE indexed INCLUDING ALL, CHECK (factor(name) IS NOT NULL));
     INSERT INTO checked TABLE indexed; CREATE INDEX ON indexed ((id * factor(name)));
-    CREATE MATERIALIZED VIEW viewed AS TABLE indexed; CREATE INDEX ON viewed ((id * factor(name))); ANALYZE";
+    CREATE MATERIALIZED VIEW viewed AS TABLE indexed; CREATE INDEX ON viewed ((id * factor(name)));
+    CREATE TABLE toasted (id int PRIMARY KEY, body text); ALTER TABLE toasted ALTER body SET STORAGE EXTERNAL;
+    INSERT INTO toasted SELECT generate_series(1, 40000), repeat('x', 2100); ANALYZE";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_are_set_and_indexes_see_all_rows() -> Result<()> {
@@ -39,6 +41,12 @@ async fn counters_are_set_and_indexes_see_all_rows() -> Result<()> {
         (SELECT id FROM indexed WHERE id * factor(name) = 35), (SELECT id FROM viewed WHERE id * factor(name) = 35))";
     let found = scenario.leader(Side::New).until("postgres", sql).await?;
     ensure!(found == "t t 5 5", "{found}");
+    let oid = async |side| {
+        let sql = "SELECT pg_nextoid('pg_am', 'oid', 'pg_am_oid_index')::text";
+        anyhow::Ok(scenario.leader(side).until("postgres", sql).await?.parse::<i64>()?)
+    };
+    let lead = oid(Side::New).await? - oid(Side::Old).await?;
+    ensure!(lead.abs() < 40_000, "a rollback would have to consume the load's OIDs: {lead}");
     for _ in 0..3 {
         scenario.switch().await?;
     }

@@ -1,10 +1,8 @@
-//! Runs `initdb` with the operator's choices, and takes over the old primary's counters and configuration.
+//! Runs `initdb` with the operator's choices, and takes over the old primary's transaction ID and configuration.
 
 use async_trait::async_trait;
 use pgleap_host::upgrade::marker::Stage;
 use pgleap_host::upgrade::{config_file, configure, counters, initdb, new_dir, tablespaces};
-use pgleap_proto::Lsn;
-use pgleap_proto::agent::Counters;
 use pgleap_proto::step::{LogicalCopy, Output};
 use pgleap_system::context::Context;
 use pgleap_system::deletions::Evidence;
@@ -39,9 +37,8 @@ impl Step for InitCopyStep {
         let staging = new_dir::initdb(cx, node, &marker)
             .await
             .map_err(|error| with_program_code(error, Code::SettingRejected))?;
-        let next = Counters { xid: reply.next_xid, oid: reply.next_oid };
         let context = || format!("could not set the counters of node {}", node.name);
-        counters::set(node, &staging, next, Lsn(reply.lsn)).await.with_context(context)?;
+        counters::set_xid(node, &staging, reply.next_xid).await.with_context(context)?;
         pgleap_common::failpoint::reach("copy.counters-set").await.with_context(context)?;
         configure::write(cx, &source.node, node, &facts, &staging).await?;
         new_dir::finish(node, &mut marker)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use pgleap_host::pg::ctl::{self, StopMode};
 use pgleap_host::pg::{control, listen, marker};
+use pgleap_host::upgrade::counters;
 use pgleap_host::upgrade::marker::Stage;
 use pgleap_postgres::{sql, subscriptions};
 use pgleap_proto::side::Side;
@@ -81,6 +82,7 @@ impl Request<'_> {
 
     async fn copy_all(&self, meter: &Meter, amounts: &BTreeMap<String, Amount>) -> Result<()> {
         let (node, tag, slots) = (self.node, &self.cluster.tag, self.slots());
+        counters::repair(node, self.data_dir).await?;
         self.start().await?;
         // No slot may retain WAL while its database waits.
         for slot in &slots {
@@ -98,10 +100,16 @@ impl Request<'_> {
             Target::new(node, &slot.database, tag).pause().await?;
             subscriptions::reset_counts(&sql::connect(node, &slot.database).await?, tag).await?;
         }
+        let own = pgleap_postgres::counters::of_primary(&sql::connect_any(node).await?).await?;
+        let source = self.connect(self.primary).await?;
+        let old = source.reply(source.client().configuration(source.request()).await)?;
         ctl::manager(node).stop(StopMode::Fast).await?;
         if control::read(node, self.data_dir).await?.state != "shut down" {
             return Err(StepError::new(Code::CopyInterrupted, "the server did not shut down cleanly"));
         }
+        // Set before the load, these would end far ahead, and a rollback would wait for the old cluster to pass them.
+        let oid = old.next_oid.max(own.oid);
+        counters::set_oid_and_wal(node, self.data_dir, oid, pgleap_proto::Lsn(old.lsn)).await?;
         if let Some(line) = listen::correct(node).await? {
             self.cx.report.log("pgleap", line);
         }

@@ -15,7 +15,7 @@ pub(in crate::plan) fn init_copy(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
     let run = |name| format!("{} -D {}", program(&draft.leader_node(), name), sh(&node.data_dir));
     vec![
         format!("{}   # with the choices in [cluster.copy]", run("initdb")),
-        format!("{}   # with the old primary's transaction ID, OID and WAL position", run("pg_resetwal")),
+        format!("{}   # with the old primary's transaction ID", run("pg_resetwal")),
     ]
 }
 
