@@ -23,6 +23,15 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const PUBLICATIONS: &str = "SELECT string_agg(quote_ident(pubname), ',') FROM pg_publication \
     WHERE pubname !~ '^pgleap_[0-9a-f]{6}'";
 
+/// The operation's table of statements. Only a superuser can create an event trigger.
+const DDL_TABLE: &str = "SELECT pronamespace::regnamespace || '.ddl' FROM pg_event_trigger \
+    JOIN pg_proc p ON p.oid = evtfoid WHERE evtname ~ '^!pgleap_' LIMIT 1";
+
+/// The slot may then have changes that only a former publication covers.
+const LOST_PUBLICATION: &str = "SELECT FROM {ddl}, pg_replication_slots \
+    WHERE slot_name::text = $1 AND outcome IS NULL AND (facts ->> 'lsn')::pg_lsn >= restart_lsn \
+      AND (tag = 'DROP PUBLICATION' OR tag = 'ALTER PUBLICATION' AND statement ~* 'RENAME') LIMIT 1";
+
 /// Relation has the table's OID and schema, and a change of a row has that OID. Message has a flag, a position and the
 /// prefix. Begin, Commit, Origin and Type are no changes.
 const IN_PGOUTPUT: &str = r"WITH found AS (
@@ -61,7 +70,12 @@ impl Probe {
         );
         session.batch_execute(&settings).await.with_context(|| context(&slot))?;
         let found = session.query_one(&format!("SELECT ({PUBLICATIONS}) IS NOT NULL"), &[]).await;
-        let has_publications = found.with_context(|| context(&slot))?.get(0) && consumer.plugin == "pgoutput";
+        let mut has_publications =
+            found.with_context(|| context(&slot))?.get(0) && consumer.plugin == "pgoutput";
+        if let Some(table) = session.query_opt(DDL_TABLE, &[]).await.with_context(|| context(&slot))? {
+            let sql = LOST_PUBLICATION.replace("{ddl}", table.get(0));
+            has_publications &= session.execute(&sql, &[&slot]).await.with_context(|| context(&slot))? == 0;
+        }
         let probe = Probe { session, slot, has_publications };
         let detail = if consumer.two_phase {
             "It decodes prepared transactions, and a copy would not show ROLLBACK PREPARED."

@@ -119,6 +119,12 @@ fn unread_change_keeps_its_slot() {
         pair.new.until("app", "SELECT count(*) = 1 FROM feed");
         create_slot(old, "cdc", "pgoutput");
         assert!(pair.arm(&pair.token(), Side::Old).await.unwrap_err().is(Code::HandoverFailed));
+
+        pair.new.sql("app", "SELECT pg_drop_replication_slot('cdc')");
+        old.sql("app", "CREATE PUBLICATION former FOR TABLE unpublished");
+        old.sql("app", "INSERT INTO unpublished VALUES (-1)");
+        old.sql("app", "DROP PUBLICATION former");
+        assert!(pair.arm(&pair.token(), Side::Old).await.unwrap_err().is(Code::HandoverFailed));
     });
 }
 
