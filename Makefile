@@ -50,7 +50,6 @@ setup-oldest-major:
 setup-newest-major:
 	tests/setup/servers.sh 19
 
-.PHONY: setup-pgvector
 setup-pgvector:
 	tests/setup/servers.sh 16
 
@@ -204,5 +203,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics
+.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
 .PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
