@@ -112,6 +112,21 @@ impl Session {
         self.charset.clone().unwrap_or_default()
     }
 
+    /// As `batch_execute`, for statements about roles and databases. Their text may have been written in a database with
+    /// another encoding, and the server would refuse it as a query. Such statements run in a function, as superuser.
+    pub async fn execute_shared(&self, sql: &str) -> Result<(), tokio_postgres::Error> {
+        let Some(bytes) = self.charset().encode(sql).ok().filter(|_| crate::encoding::has_escapes(sql))
+        else {
+            return self.batch_execute(sql).await;
+        };
+        let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        self.batch_execute(&format!(
+            "CREATE FUNCTION pg_temp.unchecked(bytea) RETURNS text STRICT LANGUAGE internal AS 'byteasend'; \
+             DO $$ BEGIN EXECUTE pg_temp.unchecked(decode('{hex}', 'hex')); END $$; DROP FUNCTION pg_temp.unchecked"
+        ))
+        .await
+    }
+
     /// Cancels the running statement of a local session, if possible.
     pub async fn cancel(&self) {
         if let Some(path) = &self.socket

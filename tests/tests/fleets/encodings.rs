@@ -41,11 +41,11 @@ async fn run(is_copy: bool) -> Result<()> {
         )
         .await?;
         old.execute(name, &with_bytes(ROWS, bytes)).await?;
-        if !is_copy {
-            let objects = format!("{}; COMMENT ON DATABASE {name} IS '#'", OBJECTS.replace('@', "first"));
-            old.execute(name, &with_bytes(&objects, bytes)).await?;
-        }
+        let objects = format!("{}; COMMENT ON DATABASE {name} IS '#'", OBJECTS.replace('@', "first"));
+        old.execute(name, &with_bytes(&objects, bytes)).await?;
     }
+    let (name, bytes) = DATABASES[0];
+    old.execute(name, &with_bytes("ALTER DATABASE sql_ascii SET shop.name = '#'", bytes)).await?;
     fleet.apply().await?;
     // Every database shows this statement in pg_stat_activity, where it is not UTF-8.
     let client = old.connect("win1252").await?;
@@ -63,6 +63,8 @@ async fn run(is_copy: bool) -> Result<()> {
         for (name, _) in DATABASES {
             fleet.pgleap_ok(&["resync", "ledger", "--database", name, "--tables", "*"]).await?;
         }
+        let role = format!("CREATE ROLE {verb}; COMMENT ON ROLE {verb} IS '#'");
+        publisher.execute(name, &with_bytes(&role, bytes)).await?;
         fleet.pgleap_ok(&[verb, "ledger", "--accept", "direct-clients"]).await?;
         for (name, _) in DATABASES {
             let found = [old.until(name, CONTENTS).await?, new.until(name, CONTENTS).await?];

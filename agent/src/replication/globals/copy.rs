@@ -22,14 +22,14 @@ pub async fn copy(link: &Link, node: &Node) -> Result<()> {
             Some((former, _)) => format!("ALTER ROLE {} RENAME TO {}", ident(former), ident(role)),
             None => catalog_writes::create_role(role, oid.unwrap_or_default()),
         };
-        session.batch_execute(&sql).await.with_context(|| format!("could not create role \"{role}\""))?;
+        session.execute_shared(&sql).await.with_context(|| format!("could not create role \"{role}\""))?;
     }
     let own = read::snapshot(&session, node).await?;
     // The configuration files have what ALTER SYSTEM has set.
     for (key, action) in merge(&mut own.state.clone(), &publisher, &own, &BTreeSet::new()) {
         if let Action::Run(statements) = action {
             session
-                .batch_execute(&statements)
+                .execute_shared(&statements)
                 .await
                 .with_context(|| format!("could not copy {}", super::Problem::new(&key, "").object))?;
         }

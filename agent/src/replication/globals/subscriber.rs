@@ -249,7 +249,7 @@ impl Merging<'_> {
     /// Runs statements in one transaction. If the server refuses, that is a problem of `key`. A conflict
     /// blocks a switchover only in the last pass or if it persists, because the next merge normally succeeds.
     async fn run(&mut self, key: &Key, statements: &str) -> Result<bool> {
-        let Err(error) = self.subscriber.session.batch_execute(statements).await else { return Ok(true) };
+        let Err(error) = self.subscriber.session.execute_shared(statements).await else { return Ok(true) };
         match error.as_db_error() {
             Some(refusal) if self.pass != Pass::Last && CONFLICTS.contains(refusal.code()) => {
                 self.has_conflict = true;

@@ -57,7 +57,7 @@ impl Step for CopySchemaStep {
 }
 
 async fn execute(session: &Session, sql: &str) -> Result<()> {
-    session.batch_execute(sql).await.with_context(|| "could not create the databases of the new cluster")
+    session.execute_shared(sql).await.with_context(|| "could not create the databases of the new cluster")
 }
 
 impl Request<'_> {
