@@ -21,13 +21,13 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(40);
 /// The reply has to fit into one message.
 const MAX_BYTES: usize = 15 << 20;
 
-/// The locale options of `CREATE DATABASE` on version `$1`, and the encoding.
+/// The locale options of `CREATE DATABASE` on version `$1`.
 pub(crate) const LOCALE: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_COLLATE %L LC_CTYPE %L', \
       pg_encoding_to_char(encoding), datcollate, datctype), \
     CASE WHEN provider = 'i' THEN 'LOCALE_PROVIDER icu ICU_LOCALE ' || locale \
       WHEN provider = 'b' THEN 'LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || locale \
       WHEN $1 >= 15 THEN 'LOCALE_PROVIDER libc' END, \
-    'ICU_RULES ' || quote_literal(j ->> 'daticurules')) AS options, getdatabaseencoding()::text AS encoding \
+    'ICU_RULES ' || quote_literal(j ->> 'daticurules')) AS options \
     FROM pg_database d, to_jsonb(d) AS j, \
       jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
       quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
@@ -207,31 +207,19 @@ async fn describe(
     let context = || "could not read the catalogs";
     let locale = session.query_one(LOCALE, &[&wanted.major.cast_signed()]).await.with_context(context)?;
     let others: String = session.query_one(OTHER_OPTIONS, &[]).await.with_context(context)?.get(0);
-    let encoding = if locale.get::<_, &str>("encoding") == "SQL_ASCII" { "SQL_ASCII" } else { "UTF8" };
     let statements = if wanted.is_supplement {
         String::new()
     } else {
-        let script = pg_dump(node, (database, encoding), wanted, state_dir).await?;
-        adapt(session, as_text(&portable(&script)), wanted.major).await?
+        let script = pg_dump(node, (database, session.client_encoding()), wanted, state_dir).await?;
+        adapt(session, session.charset().decode(&portable(&script)), wanted.major).await?
     };
-    let supplement =
-        session.query_one(include_str!("supplement.sql"), &[&encoding, &wanted.is_supplement]).await;
+    let supplement = session.query_one(include_str!("supplement.sql"), &[&wanted.is_supplement]).await;
     Ok(SchemaReply {
-        statements: statements + &as_text(supplement.with_context(context)?.get(0)),
+        statements: statements + supplement.with_context(context)?.get::<_, &str>(0),
         options: format!("{} {others}", locale.get::<_, &str>("options")),
         options_without_locale: others,
         ..SchemaReply::default()
     })
-}
-
-/// The statements of an SQL_ASCII database may contain any byte.
-fn as_text(script: &[u8]) -> String {
-    if let Ok(text) = str::from_utf8(script) {
-        return text.to_owned();
-    }
-    let digits = script.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let hex = String::from_iter(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
-    format!("DO $$BEGIN EXECUTE convert_from(decode('{hex}', 'hex'), 'SQL_ASCII'); END$$;")
 }
 
 /// Adds what a plain dump needs to give the same schema on version `major`.

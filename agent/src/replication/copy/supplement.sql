@@ -1,6 +1,6 @@
--- The statements, in encoding $1, for the database's comment and, if $2, for the user mappings. Only a superuser can
+-- The statements for the database's comment and, if $1, for the user mappings. Only a superuser can
 -- read the options of those.
-SELECT convert_to(coalesce(string_agg(statement, ''), ''), $1)
+SELECT coalesce(string_agg(statement, ''), '')
 FROM (
   SELECT format('DO %L;',
     format('BEGIN EXECUTE format(%L, current_database(), %L); END', 'COMMENT ON DATABASE %I IS %L', comment))
@@ -12,5 +12,5 @@ FROM (
       SELECT 'OPTIONS (' || string_agg(format('%I %L', option_name, option_value), ', ') || ')'
       FROM pg_options_to_table(umoptions)))
   FROM pg_user_mappings
-  WHERE $2
+  WHERE $1
 ) AS supplement(statement)

@@ -445,8 +445,7 @@ WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GRO
   CASE WHEN s.setdatabase <> 0 AND s.setrole <> 0 THEN 'setting for role ' || o.rolname ELSE 'setting' END,
   CASE c.name WHEN 'pgleap.found' THEN 'default_transaction_read_only' ELSE c.name END, c.value
 FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT JOIN pg_roles o ON o.oid = s.setrole
-CROSS JOIN LATERAL (SELECT split_part(x, '=', 1) AS name, substr(x, strpos(x, '=') + 1) AS value \
-  FROM unnest(s.setconfig) x) c
+CROSS JOIN pg_options_to_table(s.setconfig) AS c(name, value)
 WHERE coalesce(o.rolname, '') !~ '^pgleap_' AND c.name <> 'pgleap.closed'
   AND NOT (c.name = 'default_transaction_read_only' AND EXISTS (SELECT FROM unnest(s.setconfig) x \
     WHERE x ^@ 'pgleap.closed='))

@@ -40,14 +40,13 @@ GROUP BY r.rolname, u.rolname
 UNION ALL
 -- Without the settings of the fence, and the timeout that pgleap gives the replication logins.
 SELECT json_build_object('Setting', json_build_object('role', r.rolname, 'database', d.datname, 'name', name)),
-  json_build_object('Text', substr(entry, length(name) + 2)), NULL
+  json_build_object('Text', value), NULL
 FROM pg_db_role_setting s
-  CROSS JOIN unnest(s.setconfig) AS entry
-  CROSS JOIN split_part(entry, '=', 1) AS name
+  CROSS JOIN pg_options_to_table(s.setconfig) AS entry(name, value)
   LEFT JOIN roles r ON r.oid = s.setrole
   LEFT JOIN databases d ON d.oid = s.setdatabase
 WHERE (s.setrole = 0 OR r.oid IS NOT NULL) AND (s.setdatabase = 0 OR d.oid IS NOT NULL)
-  AND name NOT IN ('pgleap.closed', 'pgleap.found') AND entry <> 'wal_sender_timeout=1441min'
+  AND name NOT IN ('pgleap.closed', 'pgleap.found') AND (name, value) <> ('wal_sender_timeout', '1441min')
   AND NOT (
     s.setdatabase <> 0 AND name = 'default_transaction_read_only'
     AND (s.setrole = 0 OR EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE starts_with(mark, 'pgleap.closed='))))
