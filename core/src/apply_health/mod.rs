@@ -325,7 +325,7 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
 }
 
 /// Lets a session change a table on the subscriber.
-const WRITABLE: &str = "SET default_transaction_read_only = off";
+const WRITABLE: &str = "SET default_transaction_read_only = off; SET session_replication_role = replica";
 
 /// Markers in the errors that `apply.sql` raises, in every release and server language: the prefix of the
 /// message, and the texts around the name of a table that can be resynchronized.

@@ -6,7 +6,7 @@ pub(super) const CHECK: Check = Check {
     name: "conversion",
     methods: &[Method::Copy],
     verifies: "Values, names, unique keys and partitions are valid in the new encoding and locale.",
-    why: "Such a row would stop the copy after hours, or stop reverse replication after the switchover.",
+    why: "A copy writes every row again. One that is invalid would stop it after hours, or stop reverse replication after the switchover.",
     hint: "Correct them on the old cluster, or choose another encoding or locale.",
     run,
 };

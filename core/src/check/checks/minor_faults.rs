@@ -13,7 +13,7 @@ pub(super) const CHECK: Check = Check {
     name: "minor-faults",
     methods: Method::ALL,
     verifies: "The minor releases have no known bugs that affect this upgrade method.",
-    why: "The new cluster is a physical copy that replicates by logical decoding. It inherits corrupted indexes, and relies on code of the old version that the cluster may never have used.",
+    why: "Logical decoding relies on code of the old version that the cluster may never have used, and a physical copy inherits corrupted indexes.",
     hint: "Update to a minor release with the fix, or apply the workaround that the finding shows.",
     run,
 };
