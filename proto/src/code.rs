@@ -497,4 +497,5 @@ codes! {
     DatabaseNotChanged = 8023,
     DatabaseInUseByStep = 8024,
     OnlyCopy = 8025,
+    ScriptFailed = 8026,
 }

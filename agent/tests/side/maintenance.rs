@@ -22,9 +22,10 @@ const UNDONE: &str = "SELECT attrelid::regclass || '.' || attname FROM pg_attrib
     WHERE relnamespace = 's'::regnamespace AND relkind <> 'i' AND attname IN ('id', 'I d', 'of_order', 'email') \
       AND atttypid NOT IN ('bigint'::regtype, 'text'::regtype) \
     UNION ALL SELECT sequencename FROM pg_sequences WHERE schemaname = 's' AND max_value <= 2147483647 \
-    UNION ALL SELECT indexname FROM pg_indexes WHERE schemaname = 's' AND indexdef ~ '[(](kind|total)[)]' \
+    UNION ALL SELECT indexname FROM pg_indexes WHERE schemaname = 's' AND indexdef ~ '[(](kind|total|price)[)]' \
     UNION ALL SELECT name FROM unnest('{s.one_email,s.orders_lower,s.events_day,s.events_1_day_idx}'::text[]) AS name \
     WHERE to_regclass(name) IS NULL \
+    UNION ALL SELECT 'serial' FROM pg_attrdef WHERE adrelid = 's.tags'::regclass \
     UNION ALL SELECT 'fillfactor' FROM pg_class WHERE relname = 'orders' AND reloptions IS NULL";
 
 /// The schema, the maintenance and the migrations.
@@ -128,7 +129,7 @@ fn survives_migrations_in_both_directions() {
             );
             check(&pair, writer, &format!("round {round}")).await;
             let found =
-                resync(&pair, other(writer), &["events_20", "ranged_2", &format!("archive_{round}")]).await;
+                resync(&pair, other(writer), &["events_*0", "ranged_2", &format!("archive_{round}")]).await;
             assert_eq!(found.unwrap().differing, []);
             check(&pair, writer, &format!("the partitions of round {round}")).await;
             pair.switch(writer).await;
@@ -148,7 +149,7 @@ fn survives_resynchronizations() {
             &format!("SET pgleap.local = internal; CREATE OR REPLACE FUNCTION {load}"),
         );
         pair.old.sql("app", "ALTER TABLE s.orders RENAME email TO address");
-        for table in ["s.orders", "s.\"Li nes\"", "s.events", "s.ranged"] {
+        for table in ["s.orders", "s.\"Li nes\"", "s.events", "s.ranged", "s.tags"] {
             fail_replay(&pair, table);
         }
         finish(&pair, Side::New).await;
@@ -240,6 +241,12 @@ fn bad_script_changes_nothing() {
             ("ALTER TABLE s.orders RENAME TO other", "replication needs table s.orders"),
             ("ALTER TABLE s.events DROP CONSTRAINT events_pkey", "replication needs the key on id, day"),
             ("DO $$ BEGIN DELETE FROM s.events; END $$", "must not write rows of table s.events_1"),
+            (
+                "CREATE SEQUENCE s.fresh; ALTER TABLE s.tags ALTER id SET DEFAULT nextval('s.fresh')",
+                "needs sequence s.tags_id_seq",
+            ),
+            ("ALTER TABLE s.tags ALTER price TYPE numeric(12,1)", "would change the values"),
+            ("CREATE SEQUENCE s.fresh", "needs sequence s.fresh on both clusters"),
             ("SET ROLE other; DROP INDEX s.events_kind", "permission denied"),
         ] {
             let outcome = run(&pair, &format!("DROP INDEX s.orders_total; {statement}")).await.outcome;
@@ -249,6 +256,9 @@ fn bad_script_changes_nothing() {
             run(&pair, "VACUUM s.orders; CREATE UNIQUE INDEX CONCURRENTLY ON s.orders ((id / 9))").await;
         assert_eq!(script.notes, ["The statements up to number 1 are committed."], "{script:?}");
         assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_index WHERE NOT indisvalid"), "0\n");
+        let script =
+            run(&pair, "ALTER TABLE s.events ADD own int; COMMIT; ALTER TABLE s.events DROP own").await;
+        assert_eq!(script.outcome, "done");
         crate::ddl::check_same(&pair, Side::Old, "after the scripts");
 
         let notes = run(&pair, "ALTER TABLE s.orders ALTER id TYPE bigint").await.notes;

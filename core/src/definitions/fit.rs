@@ -79,6 +79,15 @@ fn column((subject, aspect): Key, here: &Parts, there: &Parts, side: Side) -> Op
     }
 }
 
+/// Whether the subscriber's type is the wider one, or the new cluster's is and the old one would not round its values.
+pub(super) fn is_widened(old: &str, new: &str, writer: Side) -> bool {
+    let scale = |name| parsed(name).1.get(1).copied();
+    match writer {
+        Side::Old => holds(new, old),
+        Side::New => holds(old, new) || holds(new, old) && (scale(old).is_none() || scale(old) == scale(new)),
+    }
+}
+
 /// Whether a column of one type holds every value of another type, and gives it back unchanged. False if in
 /// doubt.
 fn holds(kept: &str, new: &str) -> bool {

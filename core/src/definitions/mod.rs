@@ -227,8 +227,17 @@ impl<'a> Compared<'a> {
             {
                 true
             }
+            // Such as the default of a column, or the definition of an index that was replaced.
+            _ if subject
+                .split_once(' ')
+                .is_some_and(|(_, name)| maintained.contains(&format!("{aspect} {name}").as_str())) =>
+            {
+                true
+            }
             _ if subject.is_empty() => is_marked && ["type", "min", "max", "options"].contains(&aspect),
-            (Some(_), Some(_)) => is_marked && aspect == "type",
+            (Some(old), Some(new)) => {
+                is_marked && aspect == "type" && fit::is_widened(&old.text, &new.text, self.writer)
+            }
             _ => {
                 is_marked
                     && [&self.old, &self.new]

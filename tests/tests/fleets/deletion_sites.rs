@@ -8,7 +8,7 @@ use crate::sources;
 
 /// The calls and statements that remove or overwrite directories, databases, rows, large objects or a slot's changes.
 const DELETIONS: &str = "remove_dir_all|\"--delete\"|DROP DATABASE |DROP TABLE |DROP SCHEMA |DROP OWNED BY|TRUNCATE |\
-    DELETE FROM |empty_without_checks(|establish(|object('released'|lo_unlink|pg_drop_replication_slot|\
+    DELETE FROM |empty_without_checks(|establish(|establish_marked(|object('released'|lo_unlink|pg_drop_replication_slot|\
     DROP_REPLICATION_SLOT|pg_replication_slot_advance|pg_logical_slot_get_";
 
 /// How often each file has one of them, outside comments and tests.

@@ -79,7 +79,7 @@ async fn widened_key_survives_until_finish() -> Result<()> {
 
     let bad = ["ddl", "run", name, "--database", database, "-c", "DROP TABLE shop.scan_0"];
     let bad = scenario.fleet.pgleap(&bad).await?;
-    ensure!(bad.code == 1 && bad.text().contains("PGL-3127"), "{}", bad.text());
+    ensure!(bad.code == 1 && bad.text().contains("PGL-8026"), "{}", bad.text());
     widen(&mut scenario, database).await?;
     scenario.explain(scenario.fleet.pgleap_ok(&["resync", name, "--tables", "ticket,scan"]).await).await?;
     for (day, writer) in [(1, Side::Old), (2, Side::New), (3, Side::Old)] {

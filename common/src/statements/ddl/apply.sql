@@ -49,6 +49,7 @@ BEGIN
     entry.facts := entry.facts - 'states';
   END IF;
   replay := {schema}.recall('replay');
+  IF entry.facts ? 'outlines' THEN PERFORM {schema}.mark_inherited(entry.facts, statement, replay); END IF;
   IF NOT EXISTS (SELECT FROM {schema}.differences(entry.facts, replay)) THEN RETURN; END IF;
   entry.facts := {schema}.without_maintained(entry.facts, statement, replay);
   -- Some properties differ for known reasons: a default was replaced, REASSIGN OWNED has not arrived, the major

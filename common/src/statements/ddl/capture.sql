@@ -127,7 +127,8 @@ BEGIN
     facts := jsonb_build_object('comment', {schema}.changed_comment());
   END IF;
   IF {schema}.is_replay() THEN
-    PERFORM {schema}.remember('replay', facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys'));
+    PERFORM {schema}.remember('replay',
+      facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys', 'span', span::text));
     RETURN;
   END IF;
   IF objects = '[]' AND dropped -> 'keys' = '{}' AND tag NOT IN ('ALTER DEFAULT PRIVILEGES', 'DROP OWNED')

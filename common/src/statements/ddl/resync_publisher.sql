@@ -154,6 +154,10 @@ BEGIN
       'request', request,
       'definitions', definitions,
       'has_maintenance', nullif({schema}.has_maintenance(), false),
+      'inherited_indexes', (
+        SELECT jsonb_agg({schema}.names(indexrelid || {schema}.ancestors(indexrelid)))
+        FROM pg_index JOIN pg_inherits ON inhrelid = indexrelid WHERE indrelid = ANY ({schema}.with_descendants(root))
+      ),
       'refusal', problem,
       'large', large,
       'keywords', ARRAY(

@@ -61,7 +61,7 @@ BEGIN
         'attnum', (
           SELECT attnum FROM pg_attribute
           WHERE attrelid = of_object AND attname = of_name::name
-            AND of_kind IN ('column', 'default', 'not null', 'storage', 'statistics target', 'compression')
+            AND of_kind IN ('column', 'default', 'not null', 'storage', 'statistics target', 'compression', 'identity')
         )))));
 END $$;
 
@@ -90,7 +90,13 @@ DECLARE
     OR tag = 'ALTER INDEX';
   family oid[] := ARRAY(SELECT DISTINCT unnest({schema}.with_descendants(r)) FROM unnest(relations) AS r);
 BEGIN
-  PERFORM {schema}.set_mark(attrelid, kind, attname, CASE tag WHEN 'ALTER TABLE' THEN 'changed' ELSE 'derived' END,
+  PERFORM {schema}.set_mark(attrelid, kind, attname,
+    CASE
+      WHEN tag <> 'ALTER TABLE' THEN 'derived'
+      WHEN kind = 'column' AND attname IN (SELECT added FROM {schema}.actions(source) WHERE source ? 'statement')
+        THEN 'added'
+      ELSE 'changed'
+    END,
     CASE
       WHEN kind = 'column' AND attinhcount = 0 AND tag = 'ALTER TABLE'
         THEN jsonb_build_object('type', format_type(atttypid, atttypmod), 'of', {schema}.names(ARRAY[attrelid]) -> 0)
@@ -100,7 +106,7 @@ BEGIN
     (
       VALUES ('column', 'TYPE|RENAME|CREATE|ADD(?!\s+(CONSTRAINT|PRIMARY|UNIQUE|CHECK|FOREIGN)\M)'),
         ('default', '(SET|DROP)\s+DEFAULT'), ('not null', '(SET|DROP)\s+NOT|ADD\M.*\mPRIMARY'), ('storage', 'STORAGE'),
-        ('statistics target', 'STATISTICS'), ('compression', 'COMPRESSION')
+        ('statistics target', 'STATISTICS'), ('compression', 'COMPRESSION'), ('identity', 'IDENTITY|SET\s+GENERATED')
     ) AS property(kind, words)
   WHERE tag IN ('ALTER TABLE', 'CREATE TABLE') AND attrelid = ANY (family) AND attnum > 0 AND NOT attisdropped
     AND {schema}.is_written(xmin, cmin, span) AND outline ~* ('\m(' || words || ')\M')
@@ -164,21 +170,7 @@ END $$;
 -- For `pgleap diff`: the marked parts of all relations. `relation` is NULL for an index that was dropped in the schema.
 CREATE FUNCTION {schema}.maintained() RETURNS TABLE (of_schema text, relation text, kind text, name text)
 LANGUAGE sql STABLE {settings} AS $$
-  WITH RECURSIVE part(object, kind, name) AS (
-    SELECT object, kind, name::name FROM {schema}.marks(NULL)
-    -- A later partition inherits them, and has its own name for an index.
-    UNION
-    SELECT inhrelid, kind, coalesce(
-        (
-          SELECT own.relname
-          FROM pg_index JOIN pg_class own ON own.oid = indexrelid JOIN pg_inherits i ON i.inhrelid = own.oid
-            JOIN pg_class above ON above.oid = i.inhparent
-          WHERE indrelid = child.inhrelid AND above.relname = name
-        ),
-        name)
-    FROM part JOIN pg_inherits child ON inhparent = object WHERE kind IN ('index', 'constraint')
-  )
-  SELECT nspname::text, relname::text, kind, name::text
-  FROM part LEFT JOIN pg_class c ON c.oid = object
+  SELECT nspname::text, relname::text, CASE state WHEN 'replaced' THEN 'definition' ELSE kind END, name
+  FROM {schema}.marks(NULL) LEFT JOIN pg_class c ON c.oid = object
     JOIN pg_namespace n ON n.oid = coalesce(relnamespace, object)
 $$;

@@ -63,6 +63,30 @@ BEGIN
 END $$;
 ALTER FUNCTION {schema}.match_parents SET pgleap.local = 'internal';
 
+-- Whether the statement gives a table the columns or indexes of another one.
+CREATE FUNCTION {schema}.derives(statement text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT EXISTS (
+    SELECT FROM {schema}.split(statement, true)
+    WHERE code ~* '\m(PARTITION\s+OF|ATTACH\s+PARTITION|INHERITS?)\M|[(,]\s*LIKE\M'
+  )
+$$;
+
+-- Marks the indexes and constraints that a table has thereby got on this cluster alone.
+CREATE FUNCTION {schema}.mark_inherited(facts jsonb, statement text, replay jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF NOT {schema}.expects_maintenance(facts) OR NOT {schema}.derives(statement) THEN RETURN; END IF;
+  PERFORM {schema}.set_mark(relation, kind, name, 'added', '{"recorded": true}')
+  FROM jsonb_array_elements(replay -> 'objects') AS o, CAST(o ->> 1 AS oid) AS relation,
+    LATERAL (
+      SELECT 'index', relname, c.tableoid, c.oid, c.xmin, c.cmin FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+      WHERE indrelid = relation AND c.oid NOT IN (SELECT conindid FROM pg_constraint WHERE conrelid = relation)
+      UNION ALL SELECT 'constraint', conname, tableoid, oid, xmin, cmin FROM pg_constraint
+      WHERE conrelid = relation AND contype IN ('c', 'p', 'u', 'x')
+    ) AS part(kind, name, class, id, xmin, cmin)
+  WHERE replay ? 'span' AND {schema}.is_written(xmin, cmin, (replay ->> 'span')::bigint[])
+    AND NOT facts -> 'states' ? ({schema}.key(class, id) || ': definition');
+END $$;
+
 -- The facts without the states in which a replay differs only because of maintenance: a partition, a copy of a table or
 -- a view has taken its types or indexes from a relation that differs. Marks these differences.
 CREATE FUNCTION {schema}.without_maintained(facts jsonb, statement text, replay jsonb)
@@ -74,10 +98,7 @@ DECLARE
   other text;
 BEGIN
   IF NOT facts ? 'states' OR NOT {schema}.expects_maintenance(facts) THEN RETURN facts; END IF;
-  derives := EXISTS (
-    SELECT FROM {schema}.split(statement, true)
-    WHERE code ~* '\m(PARTITION\s+OF|ATTACH\s+PARTITION|INHERITS?)\M|[(,]\s*LIKE\M'
-  );
+  derives := {schema}.derives(statement);
   FOR one IN
     SELECT d.*, c.oid AS relation, relkind, relnamespace, object,
       replace(relnamespace::regnamespace::text, '"', '') AS of_schema

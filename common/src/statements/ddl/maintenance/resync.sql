@@ -90,6 +90,40 @@ BEGIN
   RETURN definition;
 END $$;
 
+-- A serial column that has become an identity remains one.
+CREATE FUNCTION {schema}.keep_identities(definition jsonb, relation oid, discards text)
+RETURNS jsonb LANGUAGE plpgsql {portable} AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN
+    SELECT name, id, sequence, options, identity, type, mark,
+      CASE identity WHEN 'a' THEN 'ALWAYS' WHEN 'd' THEN 'BY DEFAULT' END AS own,
+      substring(definition ->> 'statement'
+        FROM ' ALTER ' || {schema}.name_pattern(name) || ' ADD GENERATED (ALWAYS|BY DEFAULT)') AS other
+    FROM {schema}.marks(relation) LEFT JOIN {schema}.own_sequences(relation) ON of_column = name::name
+    WHERE kind = 'identity'
+  LOOP
+    CONTINUE WHEN one.own IS NOT DISTINCT FROM one.other;
+    IF one.other IS NULL THEN
+      definition := definition || jsonb_build_object(
+        'statement', format('%s; ALTER TABLE %s ALTER %I ADD GENERATED %s AS IDENTITY (SEQUENCE NAME %s %s)',
+          definition ->> 'statement', relation::regclass, one.name, one.own, one.sequence, one.options),
+        'shape', regexp_replace(definition ->> 'shape',
+          '([{,]' || btrim({schema}.name_pattern(one.name), '"') || ' \w+ )', '\1' || one.identity::text || ' '),
+        'parts', ARRAY(
+          SELECT p FROM jsonb_array_elements(definition -> 'parts') AS p
+          WHERE p ->> 'key' NOT IN ('default ' || one.name, replace('sequence ' || one.sequence, '"', ''))
+        ));
+    ELSIF discards = 'all' OR discards = 'unrecorded' AND one.mark -> 'recorded' = 'false' THEN
+      DELETE FROM {schema}.local_changes WHERE id = one.id;
+      PERFORM {schema}.note_discarded(relation, 'identity ' || one.name);
+    ELSE
+      PERFORM {schema}.refuse_discard(relation, 'identity ' || one.name);
+    END IF;
+  END LOOP;
+  RETURN definition;
+END $$;
+
 -- The keys of the parts that the marks of a relation stand for.
 CREATE FUNCTION {schema}.marked_parts(relation oid) RETURNS TABLE (key text, id uuid, state text, mark jsonb)
 LANGUAGE sql STABLE AS $$
@@ -144,6 +178,7 @@ BEGIN
     kept := kept || one.key || ARRAY(
       SELECT key FROM jsonb_each(own || other)
       WHERE key ^@ format('comment %s %s on ', one.mark ->> 'kind', one.name)
+        OR one.theirs IS NULL AND strpos(key, ' ON SEQUENCE ' || substring(one.key FROM '^sequence (.*)') || ' ') > 0
         OR one.mark ->> 'kind' IN ('index', 'constraint')
           AND (substring(key FROM '^(?:comment index|tablespace of|target \d+ of) (.*)') = of_schema || '.' || one.name
             OR key = 'clustered index' AND substring(value ->> 'state' FROM ' CLUSTER ON (.*)') = one.name)
@@ -188,6 +223,14 @@ DECLARE
   result jsonb[] := '{}';
 BEGIN
   IF NOT {schema}.expects_maintenance(answer) THEN RETURN answer -> 'definitions'; END IF;
+  -- The publisher's partitions have inherited these from an index that was dropped here.
+  PERFORM {schema}.set_mark(own.oid, 'index', names #>> '{0,1}', 'dropped', mark)
+  FROM jsonb_array_elements(answer -> 'inherited_indexes') AS names
+    JOIN pg_namespace own ON own.nspname = (names #>> '{0,0}')::name
+    JOIN pg_namespace n ON n.nspname = (names #>> '{-1,0}')::name
+    JOIN {schema}.marks(NULL) ON (object, name) = (n.oid, names #>> '{-1,1}')
+  WHERE {schema}.relation(names -> -1) IS NULL
+    AND (own.oid, names #>> '{0,1}') NOT IN (SELECT object, name FROM {schema}.marks(NULL));
   FOR definition IN SELECT * FROM jsonb_array_elements(answer -> 'definitions') LOOP
     relation := {schema}.relation(definition -> 'name');
     IF relation IS NOT NULL THEN
@@ -199,7 +242,7 @@ BEGIN
       FROM {schema}.marks(relation) JOIN pg_attribute ON (attrelid, attname) = (relation, name::name)
       WHERE kind = 'column' AND state <> 'derived'
         AND (discards = 'all' OR discards = 'unrecorded' AND mark -> 'recorded' = 'false');
-      definition := {schema}.keep_parts(definition, relation, discards);
+      definition := {schema}.keep_parts({schema}.keep_identities(definition, relation, discards), relation, discards);
     END IF;
     definition := {schema}.with_marks(jsonb_build_array(definition)) -> 0;
     IF definition ->> 'kind' IN ('r', 'p') THEN

@@ -21,41 +21,63 @@ CREATE FUNCTION {schema}.advance_maintenance(script uuid, done int) RETURNS void
   WHERE id = script AND tag = 'MAINTENANCE'
 $$;
 
--- What the apply worker needs of each table.
-CREATE FUNCTION {schema}.apply_needs() RETURNS TABLE (relation oid, what text, number int) LANGUAGE sql STABLE AS $$
-  SELECT srrelid, what || ' ' || srrelid::regclass, number
+-- What the apply worker needs of each table. A switchover sets the positions of sequences by their names.
+CREATE FUNCTION {schema}.apply_needs() RETURNS TABLE (relation oid, what text, number bigint, type text)
+LANGUAGE sql STABLE AS $$
+  SELECT srrelid, what || ' ' || srrelid::regclass, number, type
   FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid AND relkind = 'r',
     LATERAL (
-      SELECT 'table', -1
-      UNION ALL SELECT format('column %I of', attname), attnum::int
+      SELECT 'table', -srrelid::bigint, NULL
+      UNION ALL SELECT format('column %I of', attname), attnum, format_type(atttypid, atttypmod)
       FROM pg_attribute WHERE attrelid = srrelid AND attnum > 0 AND NOT attisdropped
-      UNION ALL SELECT format('the key on %s of', string_agg(quote_ident(attname), ', ' ORDER BY attnum)), 10000
+      UNION ALL SELECT format('the key on %s of', string_agg(quote_ident(attname), ', ' ORDER BY attnum)), 10000, NULL
       FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts - 1])
       WHERE indrelid = srrelid AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END
       GROUP BY indexrelid
-    ) AS need(what, number)
+    ) AS need(what, number, type)
+  UNION ALL
+  SELECT attrelid, format('sequence %s for column %I of %s', seqrelid::regclass, attname, attrelid::regclass), 10001,
+    NULL
+  FROM (
+      SELECT refobjid, adrelid, adnum::int FROM pg_attrdef d JOIN pg_depend ON (classid, objid) = (d.tableoid, d.oid)
+      WHERE refclassid = 'pg_class'::regclass
+      UNION ALL
+      SELECT objid, refobjid, refobjsubid FROM pg_depend WHERE (classid, deptype) = ('pg_class'::regclass, 'i')
+    ) AS used(seqrelid, attrelid, attnum)
+    JOIN pg_sequence USING (seqrelid) JOIN pg_attribute USING (attrelid, attnum)
+  WHERE attinhcount = 0
+  UNION ALL SELECT seqrelid, 'sequence ' || seqrelid::regclass, 10002, NULL FROM pg_sequence
 $$;
 
 -- Call this first in a transaction of a script, and `commit_maintenance` last.
 CREATE FUNCTION {schema}.begin_maintenance() RETURNS void LANGUAGE sql {settings} AS $$
-  SELECT {schema}.remember('needs', (SELECT jsonb_agg(n) FROM {schema}.apply_needs() AS n))
+  SELECT {schema}.remember('needs', jsonb_agg(n)) FROM {schema}.apply_needs() AS n
+  WHERE (relation, number) NOT IN (
+    SELECT object, (mark ->> 'attnum')::bigint FROM {schema}.marks(NULL) WHERE state = 'added' AND mark ? 'attnum'
+  )
 $$;
 
 CREATE FUNCTION {schema}.commit_maintenance(script uuid, done int) RETURNS void LANGUAGE plpgsql {settings} AS $$
 DECLARE object text;
 BEGIN
   -- Replayed statements change other tables meanwhile.
-  SELECT what INTO object
-  FROM (
-    SELECT * FROM jsonb_to_recordset({schema}.recall('needs')) AS n(relation oid, what text, number int)
-    EXCEPT SELECT * FROM {schema}.apply_needs()
-  ) AS lost
-  WHERE relation IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')
+  SELECT CASE
+      WHEN after.what IS NULL THEN format('replication needs %s; drop, rename or replace it', what)
+      WHEN before.what IS NULL THEN format('a switchover needs %s on both clusters; create it', what)
+      ELSE format('type %s would change the values that are replicated into %s; alter it', after.type, what)
+    END
+    INTO object
+  FROM jsonb_to_recordset({schema}.recall('needs')) AS before(relation oid, what text, number bigint, type text)
+    FULL JOIN {schema}.apply_needs() AS after USING (what, number)
+  WHERE coalesce(before.relation, after.relation)
+      IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')
+    AND (after.what IS NULL OR before.what IS NULL AND what = 'sequence ' || after.relation::regclass
+      -- These round or truncate their input, where other types raise an error.
+      OR after.type <> before.type
+        AND after.type ~ '^(numeric\(|real|double|money|date|time|interval|name|"char")[^.]*$'
+        AND NOT {schema}.holds(after.type, before.type))
   ORDER BY number LIMIT 1;
-  IF FOUND THEN
-    RAISE feature_not_supported USING
-      MESSAGE = format('replication needs %s; drop, rename or replace it on the publisher instead', object);
-  END IF;
+  IF FOUND THEN RAISE feature_not_supported USING MESSAGE = object || ' on the publisher instead'; END IF;
   SELECT srrelid::regclass INTO object
   FROM pg_subscription_rel JOIN pg_stat_xact_user_tables ON relid = srrelid
   WHERE n_tup_ins + n_tup_upd + n_tup_del > 0 AND {schema}.is_replicated(schemaname) LIMIT 1;
