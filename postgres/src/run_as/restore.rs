@@ -29,7 +29,8 @@ async fn without_code(session: &Session, statements: &str) -> Result<(), Error> 
     Ok(())
 }
 
-/// The statements before and after a restore by other sessions, on a server in binary-upgrade mode.
+/// The statements before and after a restore by other sessions, on a server in binary-upgrade mode. They leave users'
+/// event triggers muted.
 pub fn around_binary_upgrade() -> [String; 2] {
     let guard = "pgleap_restore";
     // An index is built as its owner, who then looks up `opaque`.
@@ -37,7 +38,8 @@ pub fn around_binary_upgrade() -> [String; 2] {
     [
         format!("{create}; {}", disable_code(guard, include_str!("assign_oids.sql"))),
         format!(
-            "SET session_replication_role = replica; {}; DROP SCHEMA {guard} CASCADE",
+            "SET session_replication_role = replica; {}; {}; DROP SCHEMA {guard} CASCADE",
+            pgleap_common::statements::event_triggers::mute(),
             enable_code(guard)
         ),
     ]

@@ -114,6 +114,9 @@ impl Request<'_> {
                 .with_context(|| format!("database \"{name}\""))?;
             if let Some(slot) = slots.get(at) {
                 amounts.insert(name, self.subscribe(slot, dump, source.node.major).await?);
+            } else {
+                execute(&sql::connect(node, name).await?, &statements::event_triggers::restore(&cluster.tag))
+                    .await?;
             }
         }
         let server = sql::connect_any(node).await?;
