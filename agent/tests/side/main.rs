@@ -36,6 +36,7 @@ mod postgres;
 mod prefetch;
 mod quorum;
 mod reindex;
+mod remote;
 mod replay;
 mod reshape;
 mod resync;

@@ -63,6 +63,7 @@ mod ledger;
 mod limits;
 mod maintenance;
 mod many_poolers;
+mod managed;
 mod matrix;
 mod member_poolers;
 mod mtls;
