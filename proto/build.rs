@@ -26,6 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         (
             "Option::is_none",
             &[
+                ".pgleap.node.v1.Node.remote",
                 "CloneNode.neighbor",
                 "CloneNode.max_rate",
                 "CloneNode.source",
@@ -65,6 +66,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute(".", "#[serde(default)]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
+        .boxed(".pgleap.node.v1.Node.remote")
         .boxed("PgBouncer.member")
         .compile_fds(descriptors)?;
     Ok(())

@@ -2,8 +2,6 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
-use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use pgleap_common::pg_version::{Feature, PgVersion};
@@ -11,25 +9,23 @@ use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use postgres_protocol::message::frontend;
-use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
 use tokio_postgres::Config;
 use tokio_postgres::error::SqlState;
 
-use crate::encoding;
+use crate::socket::{Endpoint, Socket, send};
 use crate::sql::Session;
-use crate::{LocalHost, Server};
-
-/// The socket is local, so this limit matters only for a hung server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::{Server, authentication, encoding, remote};
 
 /// pgleap's own event triggers fire again after the login. Those of users are kept from firing by replica mode; see
 /// [`pgleap_common::statements::event_triggers`].
 const EVENT_TRIGGERS: &str = "SELECT CASE current_setting('event_triggers', true) \
       WHEN 'off' THEN set_config('event_triggers', 'on', false) END, \
     CASE WHEN EXISTS (SELECT FROM pg_event_trigger WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login') \
-      THEN set_config('session_replication_role', 'replica', false) END \
-    WHERE current_setting('is_superuser')::boolean";
+      THEN set_config('session_replication_role', 'replica', false) END";
+
+/// The server has to notice a lost agent, whose sessions may hold locks, snapshots and slots.
+const REMOTE_OPTIONS: &str =
+    "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3";
 
 /// These override the defaults of the role and of the database, whose owner may have chosen them.
 fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -55,33 +51,51 @@ fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static 
         .chain(version.has(Feature::TransactionTimeout).then_some(("transaction_timeout", "0")))
 }
 
-/// One database, over the node's own socket and as its superuser, which needs no credentials.
+/// One database of a node. A local node is reached over its socket and as its superuser, which needs no credentials.
 pub(crate) struct Connector<'a> {
     node: &'a Node,
     database: &'a str,
-    host: LocalHost<'a>,
-    port: u32,
+    endpoint: Endpoint,
+    /// The endpoint in words.
+    place: String,
+    password: Option<String>,
 }
 
 impl<'a> Connector<'a> {
     pub fn new(node: &'a Node, database: &'a str) -> Result<Self> {
+        if let Some(login) = node.remote_login() {
+            let password = Some(remote::password(&login, database)?);
+            let place = format!("host {}, port {}", login.host, login.port);
+            return Ok(Connector {
+                node,
+                database,
+                endpoint: Endpoint::Remote(Box::new(login)),
+                place,
+                password,
+            });
+        }
         let host = node.local_host()?;
-        Ok(Connector { node, database, host, port: host.port() })
+        let port = host.port();
+        let endpoint = Endpoint::Local(host.socket_dir().join(format!(".s.PGSQL.{port}")));
+        let place = format!("port {port}, socket directory \"{}\"", host.socket_dir().display());
+        Ok(Connector { node, database, endpoint, place, password: None })
     }
 
-    fn path(&self) -> PathBuf {
-        self.host.socket_dir().join(format!(".s.PGSQL.{}", self.port))
+    async fn connect(&self) -> Result<Socket> {
+        self.endpoint.connect().await.map_err(|cause| self.error(&cause))
     }
 
-    async fn connect(&self) -> Result<UnixStream> {
-        let socket = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(self.path())).await;
-        socket.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|cause| self.error(&cause))
+    fn options(&self) -> &'static str {
+        if self.node.is_remote() { REMOTE_OPTIONS } else { quiet_login(self.node.major) }
     }
 
     async fn log_in(&self, options: &str) -> Result<Session> {
         let mut config = Config::new();
         config.user(&self.node.superuser).dbname(self.database).application_name("pgleap").options(options);
-        Session::open_local(&config, self.connect().await?, self.path())
+        if let Some(password) = &self.password {
+            config.password(password);
+        }
+        Session::open_at(&config, self.connect().await?, self.endpoint.clone())
             .await
             .map_err(|cause| self.error(&cause))
     }
@@ -89,7 +103,7 @@ impl<'a> Connector<'a> {
     pub async fn session(&self) -> Result<Session> {
         // `check` explains a role that is not a superuser, and a server of another version.
         let refusals = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];
-        let mut session = match self.log_in(quiet_login(self.node.major)).await {
+        let mut session = match self.log_in(self.options()).await {
             Err(error) if refusals.iter().any(|code| error.has_sqlstate(code)) => self.log_in("").await?,
             session => session?,
         };
@@ -97,13 +111,20 @@ impl<'a> Connector<'a> {
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
         );
-        session.batch_execute(&(set + EVENT_TRIGGERS)).await.map_err(|cause| self.error(&cause))?;
+        let prepared = match session.batch_execute(&format!("{set}{EVENT_TRIGGERS}")).await {
+            // `check` names the missing privilege.
+            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                session.batch_execute(&set).await
+            }
+            prepared => prepared,
+        };
+        prepared.map_err(|cause| self.error(&cause))?;
         session.use_database_encoding().await.map_err(|cause| self.error(&cause))?;
         Ok(session)
     }
 
     /// Logs in with further settings and sends the commands, without waiting for a response.
-    pub async fn socket(&self, more: &[(&str, &str)], commands: &[&str]) -> Result<UnixStream> {
+    pub async fn socket(&self, more: &[(&str, &str)], commands: &[&str]) -> Result<Socket> {
         // A name that is not Unicode can be written only in the database's encoding.
         let session = match commands.iter().any(|command| encoding::has_escapes(command)) {
             true => Some(Box::pin(self.session()).await?),
@@ -113,7 +134,7 @@ impl<'a> Connector<'a> {
         let mut parameters = vec![
             ("user", self.node.superuser.as_str()),
             ("database", self.database),
-            ("options", quiet_login(self.node.major)),
+            ("options", self.options()),
             ("client_encoding", session.as_ref().map_or("UTF8", Session::client_encoding)),
         ];
         for setting in settings(PgVersion(self.node.major)) {
@@ -121,27 +142,29 @@ impl<'a> Connector<'a> {
         }
         parameters.extend(more);
         let mut socket = self.connect().await?;
-        let send = async {
+        let start = async {
             let mut messages = BytesMut::new();
             frontend::startup_message(parameters, &mut messages)?;
+            if let Some(password) = &self.password {
+                send(&mut socket, &messages.split()).await?;
+                Box::pin(authentication::log_in(&mut socket, &self.node.superuser, password.as_bytes()))
+                    .await?;
+            }
             for command in commands {
                 let command = charset.encode(command).map_err(|_| ErrorKind::InvalidInput)?;
                 messages.put_u8(b'Q');
                 messages.put_i32(i32::try_from(command.len() + 5).map_err(io::Error::other)?);
                 messages.put_slice(std::ffi::CString::new(command)?.as_bytes_with_nul());
             }
-            socket.write_all(&messages).await.map(|()| socket)
+            send(&mut socket, &messages).await.map(|()| socket)
         };
-        send.await.map_err(|cause| self.error(&cause))
+        start.await.map_err(|cause| self.error(&cause))
     }
 
     fn error(&self, cause: &(impl Error + 'static)) -> StepError {
         let error = StepError::from_error(cause).context(format!(
-            "could not connect to database \"{}\" of node {} (port {}, socket directory \"{}\")",
-            self.database,
-            self.node.name,
-            self.port,
-            self.host.socket_dir().display()
+            "could not connect to database \"{}\" of node {} ({})",
+            self.database, self.node.name, self.place
         ));
         let kind = cause.source().unwrap_or(cause).downcast_ref().map(io::Error::kind);
         if matches!(kind, Some(ErrorKind::ConnectionRefused | ErrorKind::NotFound)) {

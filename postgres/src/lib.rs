@@ -1,5 +1,6 @@
 //! A PostgreSQL [`Server`], and what pgleap does with it by SQL.
 
+mod authentication;
 pub mod catalog_writes;
 pub mod collations;
 mod connector;
@@ -13,15 +14,18 @@ pub mod identities;
 pub mod labels;
 pub mod large_objects;
 pub mod lease;
+pub mod libpq;
 pub mod neighbors;
 pub mod pgoutput;
 pub mod ranges;
 pub mod relations;
+pub mod remote;
 pub mod run_as;
 mod server;
 pub mod setting_syntax;
 pub mod shared;
 pub mod slots;
+mod socket;
 pub mod sql;
 pub mod subscription_owner;
 pub mod subscriptions;

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError};
 use pgleap_system::program::Program;
@@ -26,17 +25,22 @@ pub trait Server: Sync {
 
     /// Fails for a server that only SQL can reach.
     fn local_host(&self) -> Result<LocalHost<'_>> {
-        Err(StepError::unspecified(format!(
-            "the files of the server at {} are not on this host",
-            self.id().0
-        )))
+        Err(not_local(&self.id()))
     }
+}
+
+fn not_local(server: &ServerId) -> StepError {
+    StepError::unspecified(format!("the files of the server at {} are not on this host", server.0))
 }
 
 #[async_trait]
 impl Server for Node {
     fn id(&self) -> ServerId {
-        ServerId(self.data_dir.clone())
+        ServerId(if self.is_remote() {
+            format!("{}:{}", self.address, self.port)
+        } else {
+            self.data_dir.clone()
+        })
     }
 
     async fn connect(&self, database: &str) -> Result<Session> {
@@ -44,7 +48,7 @@ impl Server for Node {
     }
 
     fn local_host(&self) -> Result<LocalHost<'_>> {
-        Ok(LocalHost(self))
+        if self.is_remote() { Err(not_local(&self.id())) } else { Ok(LocalHost(self)) }
     }
 }
 
@@ -88,22 +92,6 @@ impl<'a> LocalHost<'a> {
 
     /// A program of the node's binaries, with the node's environment.
     pub fn program(self, name: &str) -> Program {
-        let mut program = Program::new(Path::new(&self.0.bin_dir).join(name));
-        program.ordered = true;
-        program.env.extend(self.0.environment.iter().map(|(k, v)| (k.clone(), v.clone())));
-        program
-    }
-
-    /// Dumps a database in the custom format, without its subscriptions.
-    pub fn pg_dump(self, database: &str) -> Program {
-        self.program("pg_dump")
-            .args(["--format=custom", "--no-subscriptions", "--quote-all-identifiers"])
-            .args(["-h", &self.0.socket_dir, "-p", &self.port().to_string(), "-U", &self.0.superuser])
-            // As an argument, a name could be a connection string. The owner controls the database's settings.
-            .env("PGDATABASE", database)
-            .env(
-                "PGOPTIONS",
-                format!("-c standard_conforming_strings=on -c role=none {}", quiet_login(self.0.major)),
-            )
+        crate::remote::client_program(self.0, name)
     }
 }

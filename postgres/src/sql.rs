@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -11,11 +10,11 @@ use pgleap_common::pg_version::PgVersion;
 use crate::Server;
 use crate::encoding::Charset;
 use crate::encoding::stream::Converting;
+use crate::socket::{self, Endpoint};
 pub use pgleap_common::quote::{ident, literal};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Config, Connection, NoTls, Row, Socket, Statement};
@@ -46,8 +45,8 @@ pub struct Session {
     encoding: String,
     /// `None`: the server converts to UTF-8.
     charset: Option<Charset>,
-    /// Of a server on this host.
-    socket: Option<PathBuf>,
+    /// Of a node.
+    endpoint: Option<Endpoint>,
 }
 
 impl Session {
@@ -59,16 +58,16 @@ impl Session {
         Ok(Session::new(config.connect(tls).await?, None))
     }
 
-    /// Logs in over a socket that is connected to this path.
-    pub(crate) async fn open_local(
+    /// Logs in over a socket that is connected to this endpoint.
+    pub(crate) async fn open_at(
         config: &Config,
-        socket: UnixStream,
-        path: PathBuf,
+        socket: socket::Socket,
+        endpoint: Endpoint,
     ) -> Result<Session, tokio_postgres::Error> {
-        Ok(Session::new(config.connect_raw(Converting::new(socket), NoTls).await?, Some(path)))
+        Ok(Session::new(config.connect_raw(Converting::new(socket), NoTls).await?, Some(endpoint)))
     }
 
-    fn new<S, T>((client, connection): (Client, Connection<S, T>), socket: Option<PathBuf>) -> Session
+    fn new<S, T>((client, connection): (Client, Connection<S, T>), endpoint: Option<Endpoint>) -> Session
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -85,11 +84,11 @@ impl Session {
             version,
             encoding,
             charset: None,
-            socket,
+            endpoint,
         }
     }
 
-    /// For a local session: stops the server from converting text. See [`crate::encoding`].
+    /// For a node's session: stops the server from converting text. See [`crate::encoding`].
     pub(crate) async fn use_database_encoding(&mut self) -> Result<(), tokio_postgres::Error> {
         if self.encoding == "UTF8" {
             return Ok(());
@@ -127,13 +126,18 @@ impl Session {
         .await
     }
 
-    /// Cancels the running statement of a local session, if possible.
+    /// Cancels the running statement of a node's session, if possible.
     pub async fn cancel(&self) {
-        if let Some(path) = &self.socket
-            && let Ok(socket) = UnixStream::connect(path).await
+        if let Some(endpoint) = &self.endpoint
+            && let Ok(socket) = endpoint.connect().await
         {
             let _ = self.cancel_token().cancel_query_raw(socket, NoTls).await;
         }
+    }
+
+    /// See [`Node::is_remote`].
+    pub fn is_remote(&self) -> bool {
+        matches!(self.endpoint, Some(Endpoint::Remote(_)))
     }
 
     /// The server's major version.
@@ -247,8 +251,11 @@ pub async fn existing(node: &Node, databases: &[String]) -> Result<Vec<String>> 
 /// As [`existing`], and the other databases that have a schema with this prefix: pending ones, copies and restored dumps.
 pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Result<Vec<String>> {
     let (mut found, context) = (existing(node, databases).await?, || "could not list databases");
-    let others = "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 \
-        AND datname::text <> ALL ($1)";
+    let others = concat!(
+        "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 \
+        AND datname::text <> ALL ($1) AND NOT ",
+        crate::is_providers_database!()
+    );
     for row in connect_any(node).await?.query(others, &[&databases]).await.with_context(context)? {
         let session = match connect(node, row.get(0)).await {
             Err(_) if existing(node, &[row.get(0)]).await?.is_empty() => continue,

@@ -10,8 +10,6 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::program::Program;
 use serde::de::DeserializeOwned;
 
-use crate::Server;
-
 const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
 /// These end a connection to a lost host within a minute.
 pub const TIMEOUTS: &str = "connect_timeout=10 keepalives_idle=30 keepalives_interval=10 keepalives_count=3";
@@ -157,7 +155,8 @@ pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRe
         Kind::Sql(database) | Kind::Client(database) => (Some(database), ""),
     };
     let target = format!("{} {TIMEOUTS} {replication}", conninfo(login, database, "pgleap"));
-    let psql = node.local_host()?.program("psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let psql =
+        crate::remote::client_program(node, "psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
     let psql = psql.args(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
     Ok(match kind {
         Kind::Physical | Kind::Client(_) => psql,

@@ -1,21 +1,23 @@
-//! A connection over a node's own socket, for what `tokio-postgres` lacks: the replication protocol, and `COPY` without
+//! A connection to a node, for what `tokio-postgres` lacks: the replication protocol, and `COPY` without
 //! passing each row between tasks. Clients of the replication protocol cannot run SQL before they start to stream.
 
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures::FutureExt;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::CopyData;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
-use postgres_protocol::message::backend::{ErrorResponseBody, Header, Message};
+use postgres_protocol::message::backend::{Header, Message};
 use postgres_protocol::message::frontend;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use tokio::io::AsyncReadExt;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
+use crate::authentication::field;
 use crate::connector::Connector;
+use crate::socket::{Socket, send};
 
 const COPY_BYTES: usize = 128 << 10;
 const READ_BYTES: usize = 64 << 10;
@@ -42,7 +44,7 @@ pub enum Event<'a> {
 
 /// One connection.
 pub struct Wire {
-    socket: UnixStream,
+    socket: Socket,
     received: BytesMut,
     /// What is left of a message that is being skipped or passed on.
     skip: usize,
@@ -201,7 +203,7 @@ impl Wire {
     pub async fn confirm(&mut self, lsn: Lsn) -> io::Result<()> {
         let mut message = BytesMut::new();
         status([lsn; 3], false, &mut message)?;
-        self.socket.write_all(&message).await
+        send(&mut self.socket, &message).await
     }
 
     /// Reports what was received, for which a shutdown waits, and perhaps advances the slot. The connection is left
@@ -217,14 +219,14 @@ impl Wire {
             status([lsn; 3], false, &mut messages)?;
         }
         status([received, Lsn::INVALID, Lsn::INVALID], wants_reply, &mut messages)?;
-        self.socket.write_all(&messages).await
+        send(&mut self.socket, &messages).await
     }
 
     /// Announces the end of the connection, if that is possible without waiting.
-    pub fn terminate(&self) {
+    pub fn terminate(&mut self) {
         let mut message = BytesMut::new();
         frontend::terminate(&mut message);
-        let _ = self.socket.try_write(&message);
+        let _ = send(&mut self.socket, &message).now_or_never();
     }
 }
 
@@ -237,9 +239,4 @@ fn status(positions: [Lsn; 3], wants_reply: bool, messages: &mut BytesMut) -> io
     status.put_u8(wants_reply.into());
     frontend::CopyData::new(Bytes::from(status))?.write(messages);
     Ok(())
-}
-
-fn field(error: &ErrorResponseBody, kind: u8) -> String {
-    let field = error.fields().find(|field| Ok(field.type_() == kind)).ok().flatten();
-    field.map(|field| String::from_utf8_lossy(field.value_bytes()).into_owned()).unwrap_or_default()
 }

@@ -10,6 +10,7 @@ pub mod fencing_token;
 pub mod handover;
 pub mod lsn;
 mod pooler;
+mod remote;
 pub mod side;
 pub mod states;
 pub mod timing;

@@ -40,6 +40,9 @@ impl View {
             )
             .with_detail("This is a bug in pgleap."));
         }
+        if node.is_remote() {
+            return Ok(view);
+        }
         let data_dir = node.local_host()?.data_dir();
         if !config.allows(data_dir) {
             return Err(StepError::new(

@@ -24,7 +24,7 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
         LeadershipReply { now_us: i64::try_from(now_us).unwrap_or(i64::MAX), ..LeadershipReply::default() };
     let session = match ctl::state(&node).await? {
         ServerState::Stopped => None,
-        ServerState::Running { .. } => {
+        ServerState::Running { .. } | ServerState::Remote => {
             // Every host polls once a second, and a new connection costs the primary more than the query.
             if let Ok(lease) = lease::lease(&node, "postgres").await
                 && let Ok(reply) = query_state(&node, &lease, reply).await

@@ -20,6 +20,7 @@ impl ClusterSpec {
             config_file: node.config_file.clone(),
             wal_dir: String::new(),
             swaps_port: self.swaps_ports(),
+            remote: None,
             tablespaces: Vec::new(),
             environment: self.old.environment.clone().into_iter().collect(),
             patroni: self
@@ -67,6 +68,7 @@ impl ClusterSpec {
             environment: self.new.environment.clone().into_iter().collect(),
             wal_dir: node.wal_dir.clone(),
             swaps_port: self.swaps_ports(),
+            remote: None,
             patroni: None,
         }
     }

@@ -217,7 +217,7 @@ async fn prepare_with(
 ) -> Result<Fence> {
     let session = match ctl::state(node).await? {
         ServerState::Stopped => None,
-        ServerState::Running { .. } => Some(sql::connect_any(node).await?),
+        ServerState::Running { .. } | ServerState::Remote => Some(sql::connect_any(node).await?),
     };
     let file = match &session {
         Some(session) => hba_file_of(session).await?,
@@ -334,7 +334,9 @@ impl Fence {
     pub async fn ensure(&self, limit: Duration) -> Result<Applied> {
         match ctl::state(&self.node).await? {
             ServerState::Stopped => Ok(Applied { terminated: 0, notes: self.put()? }),
-            ServerState::Running { .. } => self.apply(&sql::connect_any(&self.node).await?, limit).await,
+            ServerState::Running { .. } | ServerState::Remote => {
+                self.apply(&sql::connect_any(&self.node).await?, limit).await
+            }
         }
     }
 

@@ -24,6 +24,8 @@ pub enum ServerState {
         /// Process id of the postmaster.
         pid: i32,
     },
+    /// The server is on another host. If it does not respond, it may still serve clients.
+    Remote,
 }
 
 /// How to stop.
@@ -68,6 +70,9 @@ pub async fn start_for_binary_upgrade(node: &Node, settings: &[(&str, &str)]) ->
 
 /// Whether a server runs in the node's data directory.
 pub async fn state(node: &Node) -> Result<ServerState> {
+    if node.is_remote() {
+        return Ok(ServerState::Remote);
+    }
     // Reads the pid file, whose first line is the postmaster's pid. `pg_ctl status` exits with 3 for "not
     // running" and 4 for "no such directory", which looks like a failing program.
     let file = node.local_host()?.data_dir().join("postmaster.pid");
@@ -196,7 +201,7 @@ impl ProcessManager for PgCtl {
 
     async fn start(&self, settings: &[(&str, &str)]) -> Result<()> {
         let started = match self.state().await? {
-            ServerState::Running { .. } => Ok(()),
+            ServerState::Running { .. } | ServerState::Remote => Ok(()),
             ServerState::Stopped => {
                 self.start_within(START_STOP_TIMEOUT_SECONDS, settings, log_target::of(&self.node)).await
             }

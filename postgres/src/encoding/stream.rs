@@ -6,16 +6,16 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use super::messages::{Converter, with_length};
+use crate::socket::Socket;
 
 const READ_BYTES: usize = 16 << 10;
 
 /// For `tokio-postgres`, which writes whole messages.
 pub(crate) struct Converting {
-    socket: UnixStream,
+    socket: Socket,
     converter: Converter,
     /// The startup message, which has no tag, has been written.
     has_started: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Converting {
 }
 
 impl Converting {
-    pub fn new(socket: UnixStream) -> Converting {
+    pub fn new(socket: Socket) -> Converting {
         let [from_server, for_client, for_server] = Default::default();
         Converting {
             socket,
@@ -95,7 +95,7 @@ impl AsyncWrite for Converting {
                 return Poll::Ready(Err(ErrorKind::WriteZero.into()));
             }
         }
-        Poll::Ready(Ok(()))
+        Pin::new(socket).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -255,8 +255,8 @@ async fn pg_dump(
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
     let files = [file()?, file()?, file()?];
     let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
-    let host = node.local_host()?;
-    host.pg_dump(database)
+    let pg_restore = || pgleap_postgres::remote::client_program(node, "pg_restore");
+    pgleap_postgres::remote::pg_dump(node, database)
         .args([
             "--schema-only",
             "--encoding",
@@ -268,17 +268,13 @@ async fn pg_dump(
         ])
         .run()
         .await?;
-    let entries = host.program("pg_restore").args(["--list", &archive]).run().await?.stdout;
+    let entries = pg_restore().args(["--list", &archive]).run().await?.stdout;
     let wanted: String = entries.split_inclusive('\n').filter(|entry| !entry.contains(tag)).collect();
     std::fs::write(&list, wanted).with_context(context)?;
     let for_subscriber =
         (!PgVersion(major).has(Feature::TableAccessMethods)).then_some("--no-table-access-method");
     // Before 11.6, `-f -` names a file rather than the standard output.
-    host.program("pg_restore")
-        .args(for_subscriber)
-        .args(["--use-list", &list, "-f", &script, &archive])
-        .run()
-        .await?;
+    pg_restore().args(for_subscriber).args(["--use-list", &list, "-f", &script, &archive]).run().await?;
     tokio::fs::read(&script).await.with_context(|| "could not read the output of pg_restore")
 }
 

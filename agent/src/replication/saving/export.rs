@@ -5,7 +5,6 @@ use std::pin::pin;
 use std::process::Stdio;
 
 use futures::TryStreamExt;
-use pgleap_postgres::Server;
 use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{PRINTED_ALIKE, Session, literal};
 use pgleap_proto::node::Node;
@@ -128,7 +127,8 @@ impl File {
     }
 
     async fn dump(&mut self, node: &Node, database: &str) -> Result<()> {
-        let (program, context) = (node.local_host()?.pg_dump(database), || "could not run pg_dump");
+        let (program, context) =
+            (pgleap_postgres::remote::pg_dump(node, database), || "could not run pg_dump");
         program.check()?;
         let mut command = tokio::process::Command::from(program.command());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

@@ -58,7 +58,7 @@ impl Step for CheckUpgradeStep {
             }
         }
         Ok(match ctl::manager(seed).state().await? {
-            ServerState::Running { .. } => Probe::Ready,
+            ServerState::Running { .. } | ServerState::Remote => Probe::Ready,
             ServerState::Stopped => Probe::Blocked(
                 StepError::new(
                     Code::StandbyNotRunning,

@@ -34,7 +34,7 @@ impl Step for StopReplicaStep {
         let node = required(&self.0.node, "node")?;
         Ok(match ctl::manager(node).state().await? {
             ServerState::Stopped => Probe::Done(self.compare().await?),
-            ServerState::Running { .. } => Probe::Ready,
+            ServerState::Running { .. } | ServerState::Remote => Probe::Ready,
         })
     }
 

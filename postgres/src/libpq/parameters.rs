@@ -6,8 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
-
-use crate::context::home;
+use pgleap_proto::node::Conninfo;
 
 /// The parameters that take effect. Each has the variable `PG` and its name without underscores, except as in [`variable`].
 const USED: &str = "host hostaddr port dbname user password passfile service connect_timeout options application_name channel_binding \
@@ -28,9 +27,23 @@ fn variable(name: &str) -> String {
 
 type Values = BTreeMap<String, String>;
 
-pub(super) struct Parameters(Values);
+fn home() -> PathBuf {
+    std::env::var_os("HOME").map_or_else(|| PathBuf::from("/"), PathBuf::from)
+}
+
+/// The parameters of one connection.
+pub struct Parameters(Values);
 
 impl Parameters {
+    /// The files and the TLS mode of a login. The environment has no effect.
+    pub fn of(login: &Conninfo) -> Parameters {
+        let all =
+            [("passfile", &login.passfile), ("sslmode", &login.sslmode), ("sslrootcert", &login.sslrootcert)];
+        let given = all.into_iter().filter(|(_, value)| !value.is_empty());
+        Parameters(given.map(|(name, value)| (name.to_owned(), value.clone())).collect())
+    }
+
+    /// Parses a connection string or URI, and adds what the service and the environment specify.
     pub fn resolve(text: &str) -> Result<Parameters, String> {
         let mut values = parse(text).ok_or("the connection string is malformed")?;
         if let Some(name) = values.get("service").cloned().or_else(|| std::env::var("PGSERVICE").ok()) {
@@ -53,28 +66,14 @@ impl Parameters {
         }
     }
 
+    /// The value of a parameter, unless it is empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Asks for the password on a terminal. Otherwise the error says how to supply it.
-    pub fn prompt(&mut self, user: &str) -> Result<(), String> {
-        let file = self.path("passfile", ".pgpass");
-        let cause = if file.metadata().is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
-            format!("password file \"{}\" is ignored, because it has group or world access", file.display())
-        } else {
-            format!("neither PGPASSWORD nor \"{}\" has it", file.display())
-        };
-        let (terminal, error) =
-            (console::Term::stderr(), format!("the server requires a password, but {cause}"));
-        if !std::io::IsTerminal::is_terminal(&std::io::stdin()) || !terminal.is_term() {
-            return Err(error);
-        }
-        let typed = terminal
-            .write_str(&format!("{error}\nPassword for user {user}: "))
-            .and_then(|()| terminal.read_secure_line());
-        self.0.insert("password".to_owned(), typed.map_err(|_| error)?);
-        Ok(())
+    /// Sets a parameter.
+    pub fn set(&mut self, name: &str, value: String) {
+        self.0.insert(name.to_owned(), value);
     }
 
     /// The path in a parameter, or its default in the home directory.

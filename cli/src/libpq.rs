@@ -1,21 +1,18 @@
 //! Read-only connections that follow libpq's conventions, without libpq.
 
-mod parameters;
-mod tls;
-
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
 use nix::unistd::{User, geteuid};
 use pgleap_common::quote::conninfo_value;
+use pgleap_postgres::libpq::{Parameters, tls};
 use pgleap_postgres::sql::Session;
 use pgleap_postgres::{Server, ServerId};
 use pgleap_system::error::{Result, StepError, WithContext};
 use tokio_postgres::Config;
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
-
-use parameters::Parameters;
 
 /// Sent with the login. `SET` through a pooler would change the sessions of other clients.
 const OPTIONS: &str = "-c default_transaction_read_only=on -c search_path= -c standard_conforming_strings=on -c lock_timeout=10s -c statement_timeout=0 -c role=none";
@@ -52,7 +49,7 @@ impl Login {
             let mut connected = login.connect(&database).await;
             // The library has no code for this error.
             if connected.as_ref().is_err_and(|error| error.message.ends_with("password missing")) {
-                login.parameters.prompt(&login.user).map_err(StepError::unspecified)?;
+                login.prompt().map_err(StepError::unspecified)?;
                 connected = login.connect(&database).await;
             }
             errors.push(match connected {
@@ -64,6 +61,27 @@ impl Login {
             });
         }
         Err(StepError::unspecified(errors.join("; ")))
+    }
+
+    /// Asks for the password on a terminal. Otherwise the error says how to supply it.
+    fn prompt(&mut self) -> Result<(), String> {
+        let user = &self.user;
+        let file = self.parameters.path("passfile", ".pgpass");
+        let cause = if file.metadata().is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
+            format!("password file \"{}\" is ignored, because it has group or world access", file.display())
+        } else {
+            format!("neither PGPASSWORD nor \"{}\" has it", file.display())
+        };
+        let (terminal, error) =
+            (console::Term::stderr(), format!("the server requires a password, but {cause}"));
+        if !std::io::IsTerminal::is_terminal(&std::io::stdin()) || !terminal.is_term() {
+            return Err(error);
+        }
+        let typed = terminal
+            .write_str(&format!("{error}\nPassword for user {user}: "))
+            .and_then(|()| terminal.read_secure_line());
+        self.parameters.set("password", typed.map_err(|_| error)?);
+        Ok(())
     }
 
     fn listed(&self, name: &str) -> Option<&str> {

@@ -18,7 +18,7 @@ use x509_parser::extensions::GeneralName;
 use super::parameters::Parameters;
 
 /// The modes to try in turn, and the configuration for those with TLS.
-pub(super) fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientConfig), Box<dyn Error>> {
+pub fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientConfig), Box<dyn Error>> {
     let is_system = parameters.get("sslrootcert") == Some("system");
     let mode = parameters.get("sslmode").unwrap_or(if is_system { "verify-full" } else { "prefer" });
     let modes: &[SslMode] = match mode {

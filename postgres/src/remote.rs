@@ -1,0 +1,70 @@
+//! Logins and client programs for a server without an agent of its own, and what belongs to its provider.
+
+use std::path::Path;
+
+use pgleap_common::statements::event_triggers::quiet_login;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::program::Program;
+
+use crate::LocalHost;
+use crate::libpq::Parameters;
+
+/// A condition on a row of `pg_database`: it belongs to a superuser, as whom the session cannot act. It never holds in a
+/// superuser's session.
+#[macro_export]
+macro_rules! is_providers_database {
+    () => {
+        "(NOT pg_has_role(datdba, 'USAGE') AND datdba IN (SELECT r.oid FROM pg_roles r WHERE r.rolsuper))"
+    };
+}
+
+/// The password of a login, from its password file on this host.
+pub fn password(login: &Conninfo, database: &str) -> Result<String> {
+    let Conninfo { host, port, user, .. } = login;
+    let parameters = Parameters::of(login);
+    parameters.password([host, &port.to_string(), database, user]).ok_or_else(|| {
+        let file = parameters.path("passfile", ".pgpass");
+        let message = format!("file \"{}\" has no password for role \"{user}\" at {host}:{port}", file.display());
+        StepError::new(Code::ConnectionFailed, message).with_hint(format!(
+            "Add the line {host}:{port}:*:{user}:PASSWORD. The file must belong to the agent's user and have mode 0600."
+        ))
+    })
+}
+
+/// A client program of any node, such as `psql`, with the node's environment.
+pub fn client_program(node: &Node, name: &str) -> Program {
+    let mut program = Program::new(Path::new(&node.bin_dir).join(name));
+    program.ordered = true;
+    program.env.extend(node.environment.iter().map(|(k, v)| (k.clone(), v.clone())));
+    program
+}
+
+/// Dumps a database of any node in the custom format, without its subscriptions.
+pub fn pg_dump(node: &Node, database: &str) -> Program {
+    let options = "-c standard_conforming_strings=on -c role=none";
+    let program = client_program(node, "pg_dump")
+        .args([
+            "--format=custom",
+            "--no-subscriptions",
+            "--quote-all-identifiers",
+            "-w",
+            "-U",
+            &node.superuser,
+        ])
+        // As an argument, a name could be a connection string. The owner controls the database's settings.
+        .env("PGDATABASE", database);
+    match node.remote_login() {
+        None => program
+            .args(["-h", &node.socket_dir, "-p", &LocalHost::of(node).port().to_string()])
+            .env("PGOPTIONS", format!("{options} {}", quiet_login(node.major))),
+        Some(login) => program
+            .args(["-h", &login.host, "-p", &login.port.to_string()])
+            .env("PGPASSFILE", login.passfile)
+            .env("PGSSLMODE", login.sslmode)
+            .env("PGSSLROOTCERT", login.sslrootcert)
+            .env("PGCONNECT_TIMEOUT", "10")
+            .env("PGAPPNAME", "pgleap")
+            .env("PGOPTIONS", options),
+    }
+}
