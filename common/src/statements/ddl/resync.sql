@@ -70,8 +70,22 @@ CREATE FUNCTION {schema}.fail_task(task uuid, reason text) RETURNS void LANGUAGE
   UPDATE {schema}.ddl SET outcome = 'failed: ' || reason WHERE id = task
 $$;
 
+-- postgres/src/subscriptions/catalog.rs explains the comment.
 CREATE FUNCTION {schema}.subscription() RETURNS oid LANGUAGE plpgsql STABLE AS $$
 BEGIN
+  IF NOT has_column_privilege('pg_subscription', 'oid', 'SELECT') THEN
+    RETURN (
+      SELECT subid
+      FROM pg_subscription s
+        JOIN pg_database d ON d.oid = s.subdbid
+        JOIN pg_stat_subscription w ON w.subname = s.subname
+        LEFT JOIN pg_shdescription ON classoid = 'pg_authid'::regclass
+          AND description = format(E'subscription %s in %s.\n%s', s.subname, d.oid, subid)
+      WHERE s.subname IN ({subscriptions}) AND d.datname = current_database()
+        AND (description IS NOT NULL OR subid = ALL (SELECT subid FROM pg_stat_subscription WHERE subname = s.subname))
+      LIMIT 1
+    );
+  END IF;
   RETURN (
     SELECT s.oid FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
     WHERE s.subname IN ({subscriptions}) AND d.datname = current_database() LIMIT 1

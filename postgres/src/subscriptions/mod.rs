@@ -1,5 +1,7 @@
 //! pgleap's subscriptions on a subscriber: one in each database, all with the same name.
 
+mod catalog;
+
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
@@ -10,6 +12,7 @@ use pgleap_system::error::{Result, WithContext};
 use pgleap_system::wait::Wait;
 use tokio_postgres::error::SqlState;
 
+pub use self::catalog::readable;
 use super::catalog_writes;
 use super::sql::{self, Session, ident, literal};
 
@@ -56,7 +59,7 @@ pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>>
                LEFT JOIN pg_stat_subscription w ON w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL \
                WHERE s.subname::text = $1 AND d.datname = current_database() LIMIT 1"
     );
-    let rows = session.fetch(sql, &[&name]).await;
+    let rows = session.fetch(&readable(session, sql), &[&name]).await;
     let rows = rows.with_context(|| format!("could not read subscription \"{name}\""))?;
     let Some(row) = rows.first() else { return Ok(None) };
     Ok(Some(Subscription {
@@ -167,7 +170,7 @@ pub async fn without_worker(session: &Session, name: &str) -> Result<Option<Stri
     let sql = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND s.subenabled AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
                WHERE w.subid = s.oid AND w.relid IS NULL AND w.pid IS NOT NULL) ORDER BY 1 LIMIT 1";
-    let rows = session.fetch(sql, &[&name]).await;
+    let rows = session.fetch(&readable(session, sql), &[&name]).await;
     let rows = rows.with_context(|| format!("could not read the workers of subscription \"{name}\""))?;
     Ok(rows.first().map(|row| row.get(0)))
 }
