@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy same-hosts versions releases harness
+GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed same-hosts versions releases harness
 
 help:
 	@echo 'make setup             install what most tests need (Debian 12, as root or with sudo)'
@@ -58,6 +58,10 @@ setup-metrics:
 
 setup-versions:
 	tests/setup/servers.sh 11 12 13 14 16 17 17-older 19
+
+setup-managed: setup-compiler
+	tests/setup/servers.sh 11 14 15 18
+	tests/setup/provider.sh 11 14 15 18
 
 setup-browser:
 	tests/setup/packages.sh chromium chromium-driver fonts-dejavu-core
@@ -134,12 +138,13 @@ test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager
+test-managed: setup-managed
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
+test-all: lint setup-managed setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
 	tests/nextest.sh default
 
 simulate: export SEEDS ?= 500
@@ -150,7 +155,7 @@ simulate: setup-compiler
 
 swarm: SEEDS ?= 5
 swarm: FIRST ?= $$(date +%s)
-swarm: setup setup-versions build-tests
+swarm: setup setup-versions setup-managed build-tests
 	first=$(FIRST); for seed in $$(seq $$first $$((first + $(SEEDS) - 1))); do \
 		echo "seed $$seed"; PGLEAP_SWARM_SEED=$$seed tests/nextest.sh ci swarm::one_seed || exit; \
 	done
@@ -203,5 +208,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
+.PHONY: setup-managed setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
 .PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -81,7 +81,7 @@ impl Scenario {
         let sql = "SELECT string_agg(what, ',') FROM (SELECT pubname::text FROM pg_publication UNION ALL SELECT nspname FROM pg_namespace \
              UNION ALL SELECT subname FROM pg_subscription UNION ALL SELECT evtname FROM pg_event_trigger \
              UNION ALL SELECT rolname FROM pg_roles UNION ALL SELECT unnest(setconfig) FROM pg_db_role_setting \
-             UNION ALL SELECT slot_name FROM pg_replication_slots) AS made (what) WHERE what LIKE 'pgleap%'";
+             UNION ALL SELECT slot_name FROM pg_replication_slots) AS made (what) WHERE what LIKE 'pgleap_%'";
         let mut made = Vec::new();
         for database in &self.databases {
             let found = server.value(database, sql).await?.unwrap_or_default();
@@ -118,11 +118,11 @@ impl Scenario {
             UNION ALL SELECT 'schema ' || nspname FROM pg_namespace WHERE nspname LIKE 'pgleap%'
             UNION ALL SELECT 'event trigger ' || evtname FROM pg_event_trigger
             UNION ALL SELECT 'note of ' || objoid::regtype FROM pg_description WHERE description LIKE 'pgleap: %'
-            UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap%'
+            UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap_%'
             UNION ALL SELECT 'setting ' || setting FROM pg_db_role_setting, unnest(setconfig) AS setting
                 WHERE setting LIKE 'pgleap%' OR setting LIKE 'default_transaction_read_only%'
             UNION ALL SELECT 'rule ' || line_number || ' ' || auth_method FROM pg_hba_file_rules
-                WHERE auth_method = 'reject') AS left_over (what)";
+                WHERE auth_method = 'reject' AND current_user <> 'rdsadmin') AS left_over (what)";
         for database in self.databases.iter().map(String::as_str).chain(["postgres"]) {
             let left = leader.value(database, all).await?;
             ensure!(left.is_none(), "left in {database} of {}: {}", leader.name, left.unwrap_or_default());
@@ -138,7 +138,7 @@ async fn has_no_name_of_pgleap(server: &Server) -> Result<()> {
     let sql = "SELECT string_agg(what, ', ') FROM (
         SELECT 'slot ' || slot_name FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%'
         UNION ALL SELECT 'standby ' || application_name FROM pg_stat_replication WHERE application_name LIKE 'pgleap%'
-        UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap%'
+        UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap_%'
         UNION ALL SELECT 'setting ' || name || ' = ' || setting FROM pg_settings WHERE setting ~ 'pgleap_[0-9a-f]{6}'
         UNION ALL SELECT 'line ' || sourceline || ' of ' || sourcefile FROM pg_file_settings WHERE setting ~ 'pgleap_[0-9a-f]{6}'
         ) AS left_over (what)";

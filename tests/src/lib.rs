@@ -28,6 +28,7 @@ pub mod group_load;
 pub mod harness;
 pub mod hosts;
 pub mod ledger;
+pub mod managed;
 pub mod partitions;
 pub mod patroni_fleets;
 pub mod plan_statements;

@@ -10,7 +10,7 @@ use pgleap_common::quote::conninfo_value;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::harness::Base;
-use crate::harness::postgres::{SUPERUSER, Server};
+use crate::harness::postgres::Server;
 
 /// The description of one server, or of several.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -176,7 +176,7 @@ fn entries(server: &Server, directory: &str) -> Result<String> {
 /// one.
 async fn dump(base: &Base, server: &Server, database: Option<&str>) -> Result<String> {
     let (host, port) = (server.socket_dir.to_string_lossy().into_owned(), server.port.to_string());
-    let mut arguments = vec!["-h", &host, "-p", &port, "-U", SUPERUSER];
+    let mut arguments = vec!["-h", &host, "-p", &port, "-U", server.superuser];
     // `-d` could misread a plain name with quotes and blanks as a connection string, so pass a connection
     // string.
     let conninfo = database.map(|name| format!("dbname={}", conninfo_value(name)));

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::base::Base;
+use super::managed;
 use super::patroni::{Patroni, PatroniOptions, hba};
 use super::ports::Port;
 use super::postgres::{APP, PASSWORD, REPLICATOR, ROLE_PASSWORD, SUPERUSER, Server, ident, literal};
@@ -31,6 +32,8 @@ pub struct ClusterOptions {
     pub tablespaces: Vec<String>,
     /// Options of the Patroni that runs the cluster. `None` if `pg_ctl` starts the servers.
     pub patroni: Option<PatroniOptions>,
+    /// Whether the servers imitate a [managed service](managed).
+    pub is_managed: bool,
 }
 
 impl Default for ClusterOptions {
@@ -45,6 +48,7 @@ impl Default for ClusterOptions {
             settings: Vec::new(),
             tablespaces: Vec::new(),
             patroni: None,
+            is_managed: false,
         }
     }
 }
@@ -77,6 +81,7 @@ impl Cluster {
                 socket_dir: base.make_dir(format!("{name}/run"))?,
                 address: base.network.address(name),
                 port: port.number,
+                superuser: if options.is_managed { managed::PROVIDER } else { SUPERUSER },
             });
             for space in &options.tablespaces {
                 base.user.make_dir(&tablespace_dir(base, name, space), 0o700)?;
@@ -84,10 +89,17 @@ impl Cluster {
         }
         let passfile = base.join("home/pgpass");
         let escaped = PASSWORD.replace('\\', "\\\\").replace(':', "\\:");
-        base.user.write(&passfile, &format!("*:*:*:{REPLICATOR}:{escaped}\n"), 0o600)?;
+        let login = if options.is_managed { managed::LOGIN } else { REPLICATOR };
+        base.user.write(&passfile, &format!("*:*:*:{login}:{escaped}\n"), 0o600)?;
         let mut cluster = Cluster { nodes, options, passfile, patroni: None, _ports: ports };
         if let Some(options) = cluster.options.patroni.clone() {
             cluster.make_by_patroni(base, options).await?;
+            return Ok(cluster);
+        }
+        if cluster.options.is_managed {
+            managed::create(base, &cluster.nodes, &cluster.options.version, &cluster.options.settings)
+                .await?;
+            managed::add_application(base, cluster.primary(), &escaped).await?;
             return Ok(cluster);
         }
         cluster.make_primary(base).await?;

@@ -15,6 +15,7 @@ use super::daemons::Agent;
 use super::etcd::Etcd;
 use super::eventually::eventually;
 use super::fleet_file::{BalancerEntry, FleetFile, NodeEntry, guard};
+use super::managed;
 use super::patroni::{Patroni, PatroniOptions};
 use super::pooler::PoolerHost;
 use super::ports::Port;
@@ -32,6 +33,8 @@ pub struct FleetOptions {
     pub new_version: String,
     /// Names of the new nodes, which are also the names of their hosts. The first is the primary.
     pub new_nodes: Vec<String>,
+    /// Whether the new nodes are an empty instance of a [managed service](managed), and its read replicas.
+    pub is_new_managed: bool,
     /// For each new node, the old node whose host it uses. Empty if they have their own hosts.
     pub beside: Vec<String>,
     /// Whether those new nodes use their neighbors' socket directories.
@@ -63,6 +66,7 @@ impl Default for FleetOptions {
             old: ClusterOptions::default(),
             new_version: "18".into(),
             new_nodes: vec!["n1".into(), "n2".into()],
+            is_new_managed: false,
             beside: Vec::new(),
             shares_sockets: false,
             new_patroni: None,
@@ -150,7 +154,14 @@ impl Fleet {
                 socket_dir: base.make_dir(format!("{socket_owner}/run"))?,
                 address: base.network.address(name),
                 port: port.number,
+                superuser: match (options.old.is_managed, options.is_new_managed) {
+                    (true, false) => managed::OWN_SUPERUSER,
+                    _ => old.primary().superuser,
+                },
             });
+        }
+        if options.is_new_managed {
+            managed::create(&base, &new, &options.new_version, &options.old.settings).await?;
         }
         let new_patroni = match options.new_patroni.clone() {
             None => None,
@@ -199,6 +210,7 @@ impl Fleet {
             fleet.start_traffic(traffic, &options.beside).await?;
         }
         fleet.file = fleet.describe(&options)?;
+        fleet.describe_managed();
         if options.coordinator {
             fleet.start_coordinator().await?;
             fleet.grow_group(options.coordinators).await?;
@@ -286,6 +298,7 @@ impl Fleet {
         Ok(FleetFile {
             new_settings: Vec::new(),
             copy: Vec::new(),
+            role_passwords: None,
             hosts: hosts.map(|(name, agent)| (name.clone(), agent.endpoint())).collect(),
             cluster: self.name.clone(),
             old_version: major(&options.old.version)?,

@@ -29,6 +29,8 @@ pub struct NodeEntry {
     pub tablespaces: Vec<(String, String)>,
     /// More lines. Only for new nodes.
     pub more: String,
+    /// The connection string of a remote node, which replaces its address and directories.
+    pub connection: Option<String>,
 }
 
 impl NodeEntry {
@@ -101,6 +103,8 @@ pub struct FleetFile {
     pub seed_bin_dir: String,
     /// Password file of the replication role.
     pub passfile: String,
+    /// The file with the passwords of a managed old cluster.
+    pub role_passwords: Option<String>,
     /// Scope of the Patroni that runs the old cluster, if any.
     pub scope: Option<String>,
     /// Scope of the Patroni that takes over the new cluster, if any.
@@ -147,14 +151,20 @@ impl FleetFile {
         }
         writeln!(
             out,
-            "[cluster.old]\nversion = {}\nbin_dir = {}\nsuperuser = {}\n\
-             replication = {{ user = {}, passfile = {}, sslmode = \"disable\" }}\n",
+            "[cluster.old]\nversion = {}\nbin_dir = {}",
             self.old_version,
-            quoted(&self.old_bin_dir),
-            quoted(SUPERUSER),
-            quoted(REPLICATOR),
-            quoted(&self.passfile),
+            quoted(&self.old_bin_dir)
         )?;
+        match &self.role_passwords {
+            Some(file) => writeln!(out, "role_passwords = {}\n", quoted(file))?,
+            None => writeln!(
+                out,
+                "superuser = {}\nreplication = {{ user = {}, passfile = {}, sslmode = \"disable\" }}\n",
+                quoted(SUPERUSER),
+                quoted(REPLICATOR),
+                quoted(&self.passfile),
+            )?,
+        }
         if let Some(scope) = &self.scope {
             writeln!(out, "[cluster.old.patroni]\nscope = {}\n", quoted(scope))?;
         }
@@ -170,7 +180,8 @@ impl FleetFile {
             quoted(&self.new_bin_dir),
         )?;
         // A move to new hosts within one major has no separate seed: the seed is the new node.
-        let upgraded = self.old_version != self.new_version && self.copy.is_empty();
+        let upgraded =
+            self.old_version != self.new_version && self.copy.is_empty() && self.role_passwords.is_none();
         if upgraded {
             writeln!(out, "old_bin_dir = {}", quoted(&self.seed_bin_dir))?;
         }
@@ -256,11 +267,13 @@ impl FleetFile {
 }
 
 fn common(out: &mut String, node: &NodeEntry) -> std::fmt::Result {
+    writeln!(out, "name = {}\nhost = {}", quoted(&node.name), quoted(&node.host))?;
+    if let Some(connection) = &node.connection {
+        return writeln!(out, "connection = {}", quoted(connection));
+    }
     writeln!(
         out,
-        "name = {}\nhost = {}\naddress = {}\nport = {}\nsocket_dir = {}\ndata_dir = {}",
-        quoted(&node.name),
-        quoted(&node.host),
+        "address = {}\nport = {}\nsocket_dir = {}\ndata_dir = {}",
         quoted(&node.address),
         node.port,
         quoted(&node.socket_dir),

@@ -16,6 +16,7 @@ pub mod eventually;
 pub mod failpoints;
 pub mod fleet;
 pub mod fleet_file;
+pub mod managed;
 pub mod member_poolers;
 pub mod name_server;
 pub mod network;

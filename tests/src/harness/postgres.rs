@@ -14,7 +14,7 @@ use super::base::Base;
 use super::eventually::eventually;
 use super::reap::postmaster;
 
-/// Superuser of every cluster that the harness creates.
+/// Superuser of the clusters that the harness creates, unless one is [managed](super::managed).
 pub const SUPERUSER: &str = "postgres";
 /// Ordinary role that owns the scenarios' tables and writes the load.
 pub const APP: &str = "app";
@@ -46,12 +46,14 @@ pub struct Server {
     pub address: String,
     /// Its TCP port.
     pub port: u16,
+    /// The role with which tests prepare and judge it.
+    pub superuser: &'static str,
 }
 
 impl Server {
     /// How a superuser connects over the socket.
     pub fn config(&self, database: &str) -> Config {
-        self.config_as(SUPERUSER, database)
+        self.config_as(self.superuser, database)
     }
 
     /// How a role connects over the socket.

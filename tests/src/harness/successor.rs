@@ -32,6 +32,7 @@ impl Fleet {
                 socket_dir: directory,
                 address,
                 port: port.number,
+                superuser: self.old.primary().superuser,
             };
             self.file.new.push(NodeEntry {
                 name: server.name.clone(),

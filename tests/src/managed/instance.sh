@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates a stopped server as a managed service would. Clients reach it only over TCP, with TLS and a password. Its
+# Creates a stopped server as a managed service would. pgleap reaches it only over TCP, with TLS and a password. Its
 # superuser, rdsadmin, can use only the socket in the data directory, which is for the tests' own purposes.
 #
 #   instance.sh BIN_DIR LIBRARY DATA_DIR ADDRESS PORT CA_DIR
@@ -33,12 +33,15 @@ max_worker_processes = 16
 max_logical_replication_workers = 8
 shared_buffers = 32MB
 fsync = off
+log_line_prefix = '%m [%p] %q%a@%d '
 CONF
 cat >pg_hba.conf <<CONF
-local   all,replication rdsadmin     trust
-host    all             rdsadmin all reject
-host    rdsadmin        all      all reject
-hostssl all             all      all md5
+local     all             pgleap       reject
+local     all,replication all          trust
+host      all             rdsadmin all reject
+host      rdsadmin        all      all reject
+hostnossl all             pgleap   all reject
+host      all             all      all md5
 CONF
 
 "$bin/pg_ctl" --silent -D . -l /dev/null -o '-c listen_addresses=' start

@@ -30,6 +30,7 @@ async fn manual_switchover_loses_no_transaction() -> Result<()> {
             socket_dir: base.make_dir(format!("{name}/run"))?,
             address: base.network.address(name),
             port: port.number,
+            superuser: old.primary().superuser,
         });
     }
     by_hand::convert(&base, &old, &new[0], &new[1], 2).await?;

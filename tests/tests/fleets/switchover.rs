@@ -200,7 +200,7 @@ async fn refuses_what_was_not_accepted(scenario: &Scenario) -> Result<()> {
 }
 
 /// Switches reads, and waits until about that share of new connections reaches the new cluster.
-async fn route_reads(scenario: &Scenario, readers: &Readers, percent: u32) -> Result<()> {
+pub(crate) async fn route_reads(scenario: &Scenario, readers: &Readers, percent: u32) -> Result<()> {
     let name = &scenario.fleet.name;
     scenario.fleet.pgleap_ok(&["switch-reads", name, "--percent", &percent.to_string()]).await?;
     let seen = readers.take();

@@ -70,9 +70,12 @@ impl Patroni {
             out,
             "\npostgresql:\n  listen: '{listen}:{port}'\n  connect_address: {address}:{port}\n  data_dir: {data}\n  bin_dir: {bin}\n  \
              pgpass: {pgpass}\n{socket_line}  remove_data_directory_on_diverged_timelines: true\n  \
-             authentication:\n    superuser:\n      username: {SUPERUSER}\n      password: {password}\n    \
-             replication:\n      username: {REPLICATOR}\n      password: {password}\n  \
+             authentication:\n    superuser:\n      username: {superuser}\n      password: {password}\n    \
+             replication:\n      username: {replicator}\n      password: {password}\n  \
              basebackup:\n  - checkpoint: fast\n  - no-sync\n  parameters:\n    unix_socket_directories: {socket}",
+            superuser = server.superuser,
+            replicator =
+                if server.superuser == SUPERUSER { REPLICATOR } else { crate::harness::managed::LOGIN },
             listen = base.network.listen(),
             address = server.address,
             port = server.port,

@@ -2,6 +2,7 @@
 
 mod ddl;
 mod fence;
+mod journeys;
 mod plan;
 mod schema;
 mod sync;
