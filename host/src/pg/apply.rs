@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyConflict, ApplyState};
 use pgleap_system::error::redact::redacted;
 use pgleap_system::error::{Result, WithContext};
@@ -112,6 +113,17 @@ pub struct ApplyWatch {
 }
 
 impl ApplyWatch {
+    /// As [`ApplyWatch::observe`], for any node. The failures of a remote one have no message and no table.
+    pub async fn observe_node(
+        &mut self,
+        session: &Session,
+        name: &str,
+        node: &Node,
+        now_us: i64,
+    ) -> Result<Vec<ApplyState>> {
+        self.observe(session, name, Path::new(&node.data_dir), now_us).await
+    }
+
     /// Observes the subscriptions once. Omits subscriptions that are stopped because their cluster accepts
     /// writes.
     pub async fn observe(
@@ -135,7 +147,7 @@ impl ApplyWatch {
                 counts.insert(row.get::<_, u32>("subid"), value);
             }
         }
-        let mut log = Log::of(data_dir);
+        let mut log = if session.is_remote() { Log::of_provider() } else { Log::of(data_dir) };
         let mut states = Vec::new();
         let mut known = BTreeSet::new();
         for row in &rows {
@@ -244,6 +256,10 @@ struct Log {
 }
 
 impl Log {
+    fn of_provider() -> Log {
+        Log { files: Vec::new(), place: "the provider's console".to_owned(), entries: Some(Vec::new()) }
+    }
+
     fn of(data_dir: &Path) -> Log {
         let found = log_files::current(data_dir);
         let place = match &found {

@@ -1,4 +1,5 @@
-//! Keeps users' code from running as superuser. `docs/design/security.md` compares the three ways.
+//! Keeps users' code from running as superuser, or as a remote node's login.
+//! `docs/design/security.md` compares the three ways.
 //!
 //! | way | code | serves |
 //! | --- | --- | --- |

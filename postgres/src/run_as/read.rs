@@ -7,7 +7,7 @@
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row, RowStream};
 
-use super::definer::{self, REVOKE_GRANTS};
+use super::definer::{self, GIVE_TEMPORARY, REVOKE_GRANTS};
 use crate::catalog_writes::GIVE_FUNCTION;
 use crate::sql::{Session, ident, literal};
 
@@ -36,13 +36,23 @@ fn body(arguments: &str) -> String {
 /// of logical slots.
 pub fn create_function(name: &str, owner: &str) -> String {
     let create = definer::temporary(name, &body("given"));
+    let owner = definer::acting_for(owner);
     let block = format!(
-        "DECLARE name text := 'pg_temp.{name}'; owner oid := {owner}; BEGIN \
+        "DECLARE name text := 'pg_temp.{name}'; owner oid := {owner}; \
+           is_superuser boolean := current_setting('is_superuser'); BEGIN \
          IF owner IS NULL THEN \
            RAISE undefined_table USING MESSAGE = 'the table is not there: it was dropped meanwhile'; \
          END IF; \
+         IF NOT is_superuser THEN \
+           IF (SELECT proowner = owner AND prosecdef AND proconfig IS NULL FROM pg_proc WHERE oid = to_regproc(name)) \
+           THEN RETURN; END IF; \
+           DROP FUNCTION IF EXISTS pg_temp.{name}; \
+         END IF; \
          IF to_regproc(name) IS NULL THEN {create}; END IF; \
-         {REVOKE_GRANTS}; {GIVE_FUNCTION}; END"
+         {REVOKE_GRANTS}; \
+         IF is_superuser THEN {GIVE_FUNCTION}; RETURN; END IF; \
+         REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; {GIVE_TEMPORARY}; \
+         GRANT EXECUTE ON FUNCTION pg_temp.{name} TO SESSION_USER; END"
     );
     format!("BEGIN; {LOCAL_SETTINGS}; DO {}; COMMIT", literal(&block))
 }
@@ -73,9 +83,7 @@ fn permanent_functions(schema: &str, create: &str, suffix: &str, wanted: Option<
         literal(&ident(schema)),
         wanted.is_some(),
         literal(wanted.unwrap_or_default()),
-        include_str!("read_as.sql")
-            .replace("{create}", &literal(create))
-            .replace("{revoke_grants}", REVOKE_GRANTS)
+        include_str!("read_as.sql").replace("{create}", create).replace("{revoke_grants}", REVOKE_GRANTS)
     )
 }
 
@@ -106,12 +114,14 @@ impl<'a> Reader<'a> {
             "pgleap_read",
             &format!("(SELECT relowner FROM pg_class WHERE oid = to_regclass({}))", literal(&name)),
         );
-        let begin = format!("{create}; BEGIN ISOLATION LEVEL REPEATABLE READ; {settings}");
+        let begin = format!(
+            "{create}; BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL row_security = off; {settings}"
+        );
         session.batch_execute(&begin).await?;
         let mut relation = format!("ONLY {name}");
         let mut read_only = "SET TRANSACTION READ ONLY".to_owned();
         if let Some(owner) = session.query_typed(RESTRICTED_OWNER, &[(&name, Type::TEXT)]).await?.first() {
-            // A view reads with the privileges of its owner, the superuser.
+            // A view reads with the privileges of its owner. If a policy applies to a remote node's login, the query fails.
             read_only = format!(
                 "{LOCAL_SETTINGS}; {ALLOW_VIEWS}; CREATE TEMPORARY VIEW pgleap_rows AS SELECT *, xmin, ctid \
                  FROM {relation}; \
