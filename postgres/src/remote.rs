@@ -1,5 +1,7 @@
 //! Logins and client programs for a server without an agent of its own, and what belongs to its provider.
 
+pub mod role_passwords;
+
 use std::path::Path;
 
 use pgleap_common::statements::event_triggers::quiet_login;
@@ -16,6 +18,33 @@ use crate::libpq::Parameters;
 macro_rules! is_providers_database {
     () => {
         "(NOT pg_has_role(datdba, 'USAGE') AND datdba IN (SELECT r.oid FROM pg_roles r WHERE r.rolsuper))"
+    };
+}
+
+/// A condition on a row of `pg_roles`: it is a superuser, or has a name that a provider reserves. It never holds in a
+/// superuser's session.
+#[macro_export]
+macro_rules! is_providers_role {
+    () => {
+        "((rolsuper OR rolname ~ '^(rds_|cloudsql|(rds(admin|topmgr|repladmin|proxyadmin)|azuresu|azure_pg_admin)$)') \
+         AND NOT (SELECT me.rolsuper FROM pg_roles me WHERE me.rolname = session_user))"
+    };
+}
+
+/// A condition on a row of `pg_extension`: only its provider offers it. It never holds in a superuser's session.
+#[macro_export]
+macro_rules! is_providers_extension {
+    () => {
+        "(extname ~ '^(rds|aws|apg|aurora|google|cloudsql|azure|pgaadauth)(_|$)' \
+         AND NOT (SELECT me.rolsuper FROM pg_roles me WHERE me.rolname = session_user))"
+    };
+}
+
+/// A condition on a row of `pg_roles`: pgleap has created it for an operation, a record or the fence.
+#[macro_export]
+macro_rules! is_pgleaps_role {
+    () => {
+        "(rolname ~ '^pgleap_([0-9a-f]{6}(_|$)|record_[0-9a-f]{16}$|fence$)')"
     };
 }
 

@@ -1,0 +1,74 @@
+//! The file in which the operator supplies the passwords that a remote node does not reveal.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+
+use pgleap_proto::node::Node;
+use pgleap_system::error::{Code, Result, StepError};
+
+/// A password or its verifier. It has no `Debug`, so that no log can contain it.
+pub struct Password(String);
+
+impl Password {
+    /// `None` for a verifier, with which nobody can log in.
+    pub fn plain(&self) -> Option<&str> {
+        let is_hash =
+            |hash: &str| hash.len() == 32 && hash.bytes().all(|byte| b"0123456789abcdef".contains(&byte));
+        let is_verifier =
+            self.0.starts_with("SCRAM-SHA-256$") || self.0.strip_prefix("md5").is_some_and(is_hash);
+        (!is_verifier).then_some(&self.0)
+    }
+}
+
+/// The passwords by role. A node without such a file has none. Errors never quote the file's content.
+pub fn read(node: &Node) -> Result<BTreeMap<String, Password>> {
+    let Some(path) =
+        node.remote.as_ref().map(|remote| &remote.role_passwords).filter(|path| !path.is_empty())
+    else {
+        return Ok(BTreeMap::new());
+    };
+    let read = || {
+        let metadata = std::fs::metadata(path).map_err(|error| error.to_string())?;
+        if !metadata.is_file() || metadata.permissions().mode() & 0o077 != 0 {
+            return Err("it is not a private regular file".to_owned());
+        }
+        parse(&std::fs::read_to_string(path).map_err(|error| error.to_string())?)
+    };
+    read().map_err(|reason| {
+        let message = format!("could not read role_passwords file \"{path}\" on host {}: {reason}", node.host);
+        StepError::new(Code::InvalidAgentConfiguration, message).with_hint(
+            "The file must belong to the agent's user, have mode 0600, and contain one line ROLE:PASSWORD for each role.",
+        )
+    })
+}
+
+fn parse(text: &str) -> Result<BTreeMap<String, Password>, String> {
+    let mut passwords = BTreeMap::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        if line.trim().is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (role, rest) = unescaped(line, |c| c == ':');
+        // A SCRAM verifier contains colons.
+        let password = unescaped(rest.unwrap_or_default(), |_| false).0;
+        if role.is_empty() || password.is_empty() || line.contains('\0') {
+            return Err(format!("line {number} is malformed"));
+        }
+        if passwords.insert(role, Password(password)).is_some() {
+            return Err(format!("line {number} repeats a role"));
+        }
+    }
+    Ok(passwords)
+}
+
+fn unescaped(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>) {
+    let (mut value, mut rest) = (String::new(), text.chars());
+    while let Some(c) = rest.next() {
+        match c {
+            '\\' => value.extend(rest.next()),
+            c if is_end(c) => return (value, Some(rest.as_str())),
+            c => value.push(c),
+        }
+    }
+    (value, None)
+}
