@@ -111,6 +111,9 @@ major = $$(echo "$(OPTIONS)" | grep -oP -- '--$(1)[ =]+\K\S+' || echo $(2))
 playground:
 	@tests/setup/servers.sh $(call major,old,15) $(call major,new,18)
 	$(BUILD) --bin reaper --bin playground
+ifneq (,$(filter --managed,$(OPTIONS)))
+	tests/setup/provider.sh $(call major,old,15) $(call major,new,18)
+endif
 ifneq (,$(filter --patroni,$(OPTIONS)))
 	tests/setup/servers.sh patroni
 	tests/setup/hosts.sh

@@ -10,7 +10,7 @@ use pgleap_proto::{Code, Diagnostic};
 use serde_json::Value;
 
 use super::output::Out;
-use super::{Failure, Outcome, import_postgres, text_file};
+use super::{Failure, Outcome, import_postgres, remote, text_file};
 use pgleap_core::patroni::{Config, ImportedCluster, SameHosts, Sources, discover, toml_with};
 
 /// Environment variable that holds the password of the REST API.
@@ -28,6 +28,12 @@ pub struct Import {
     /// With --to and Patroni: borrow a standby instead, which needs no disk space for a copy
     #[arg(long, requires = "to")]
     borrow: bool,
+    /// With --to: the source is a managed service, or another server without an agent. The new cluster is on this host
+    #[arg(long, requires = "to", conflicts_with = "borrow")]
+    remote: bool,
+    /// Connection string of an empty managed instance, to which the source is copied; neither has an agent
+    #[arg(long, value_name = "CONNECTION", conflicts_with_all = ["to", "remote"])]
+    target: Option<String>,
 
     /// CA certificates for verifying the REST API (PEM) [default: ctl.cacert in patroni.yml, or the system
     /// CAs]
@@ -59,6 +65,9 @@ fn names_a_file(source: &str) -> bool {
 
 impl Import {
     pub(super) async fn run(self, out: &mut Out) -> Outcome {
+        if self.remote || self.target.is_some() {
+            return self.describe_remote(out).await;
+        }
         if import_postgres::is_connection_string(&self.source) {
             let imported = import_postgres::query(&self.source).await?;
             return self.print(&imported, out);
@@ -81,6 +90,41 @@ impl Import {
         }
         let imported = discover(&sources).map_err(|error| error.context(&self.source))?;
         self.print(&imported, out)
+    }
+
+    async fn describe_remote(&self, out: &mut Out) -> Outcome {
+        let source = remote::Server::query(&self.source).await?;
+        let major = self.to.unwrap_or_default();
+        let target = match &self.target {
+            Some(target) => remote::Target::Remote(remote::Server::query(target).await?),
+            None => remote::Target::Own {
+                major,
+                superuser: source.superuser("postgres"),
+                address: source.client_address.clone(),
+                port: 5432,
+                data_dir: format!("/var/lib/postgresql/{major}/{}", source.cluster_name()),
+                socket_dir: "/var/run/postgresql".to_owned(),
+            },
+        };
+        let name = import_postgres::host_name().to_ascii_lowercase();
+        let host = remote::Host {
+            name: &name,
+            agent: &format!("{name}:7432"),
+            bin_dir: &target
+                .installed_programs()
+                .unwrap_or(format!("/usr/lib/postgresql/{}/bin", target.major())),
+            role_passwords: Path::new("/etc/pgleap/role-passwords"),
+        };
+        let text = remote::fleet_file(&source, &target, &host)?;
+        if out.json {
+            return Ok(out.value(&serde_json::json!({ "source": source, "fleet_file": text }))?);
+        }
+        out.line(text.trim_end())?;
+        out.notice(&format!(
+            "note: the agent on {name} must be able to read sslrootcert, passfile and role_passwords; its unit hides /home and /root"
+        ));
+        out.notice("next: review the output, add the poolers, then run \"pgleap fleet apply FILE\"; see docs/managed.md");
+        Ok(())
     }
 
     fn print(&self, imported: &ImportedCluster, out: &mut Out) -> Outcome {

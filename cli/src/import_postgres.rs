@@ -83,7 +83,11 @@ pub(super) async fn query_with(psql: &mut tokio::process::Command) -> Result<Imp
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let lines: Vec<&str> = stderr.trim().lines().filter(|line| !line.starts_with("LOCATION:")).collect();
-        let hint = if stderr.contains(INSUFFICIENT_PRIVILEGE) { "Connect as a superuser." } else { "" };
+        let hint = if stderr.contains(INSUFFICIENT_PRIVILEGE) {
+            "Connect as a superuser. For a managed service, add --target, or --remote and --to."
+        } else {
+            ""
+        };
         return Err(failed(&lines.join("\n")).with_hint(hint).into());
     }
     let info: ServerInfo = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
@@ -95,7 +99,7 @@ pub(super) async fn query_with(psql: &mut tokio::process::Command) -> Result<Imp
 }
 
 /// This host's name, for a server that was queried over its Unix socket.
-fn host_name() -> String {
+pub(super) fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 

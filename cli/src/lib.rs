@@ -38,6 +38,7 @@ mod plan;
 mod prepare;
 mod rehearse;
 mod rehearse_command;
+mod remote;
 mod report;
 mod resync;
 mod retry;

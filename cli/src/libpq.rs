@@ -32,7 +32,11 @@ pub(crate) struct Login {
 impl Login {
     /// Connects to the first of the hosts that is a primary.
     pub async fn to_primary(connection_string: &str) -> Result<(Login, Session)> {
-        let parameters = Parameters::resolve(connection_string).map_err(StepError::unspecified)?;
+        Login::with(Parameters::resolve(connection_string).map_err(StepError::unspecified)?).await
+    }
+
+    /// As [`Login::to_primary`].
+    pub async fn with(parameters: Parameters) -> Result<(Login, Session)> {
         let (modes, tls) = tls::of(&parameters).map_err(|error| StepError::unspecified(error.to_string()))?;
         let user = parameters
             .get("user")
@@ -88,7 +92,15 @@ impl Login {
         self.parameters.get(name)?.split(',').cycle().nth(self.index).filter(|value| !value.is_empty())
     }
 
-    fn port(&self) -> &str {
+    /// An entry for the database of the connection string also serves the server's other databases.
+    pub fn password(&self, database: &str) -> Option<String> {
+        let host = if SOCKET_DIRS.contains(&self.host()) { "localhost" } else { self.host() };
+        [database, self.parameters.get("dbname").unwrap_or(&self.user)]
+            .iter()
+            .find_map(|database| self.parameters.password([host, self.port(), database, &self.user]))
+    }
+
+    pub fn port(&self) -> &str {
         self.listed("port").unwrap_or("5432")
     }
 
@@ -123,12 +135,7 @@ impl Login {
             .ssl_mode(mode)
             .application_name(get("application_name").unwrap_or("pgleap"))
             .options(format!("{} {OPTIONS}", get("options").unwrap_or_default()));
-        // An entry for the database of the connection string also serves the server's other databases.
-        let named = if SOCKET_DIRS.contains(&host) { "localhost" } else { host };
-        if let Some(password) = [database, get("dbname").unwrap_or(&self.user)]
-            .iter()
-            .find_map(|database| self.parameters.password([named, port, database, &self.user]))
-        {
+        if let Some(password) = self.password(database) {
             config.password(password);
         }
         let seconds = get("connect_timeout")

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::harness::network::remove_namespaces;
-use crate::harness::postgres::{APP, PASSWORD, SUPERUSER, Server};
+use crate::harness::postgres::{APP, PASSWORD, Server};
 use crate::harness::reap::reap;
 use crate::harness::{Fleet, eventually};
 use crate::hosts::reference::Reference;
@@ -55,6 +55,9 @@ pub struct Args {
     /// Run three hosts with Patroni, HAProxy, PgBouncer and pgBackRest instead, without pgleap; needs root
     #[arg(long, conflicts_with_all = ["old", "new", "coordinators", "no_traffic", "no_checksums", "settings"])]
     pub patroni: bool,
+    /// Imitate two instances of a managed service, which pgleap reaches only by SQL and without a superuser
+    #[arg(long, conflicts_with_all = ["patroni", "no_traffic", "no_checksums"])]
+    pub managed: bool,
     /// Stop the running playground
     #[arg(long)]
     pub stop: bool,
@@ -88,6 +91,9 @@ impl Args {
     pub fn options(&self) -> Options {
         let mut options = match self.no_traffic {
             true => Options::default(),
+            false if self.managed => {
+                crate::managed::between_instances(&self.old.to_string(), &self.new.to_string())
+            }
             false => switching::options(&[]),
         };
         options.rate = self.rate;
@@ -234,7 +240,7 @@ fn superuser(node: &Server) -> String {
     conninfo(&[
         ("host", &node.socket_dir.to_string_lossy()),
         ("port", &node.port.to_string()),
-        ("user", SUPERUSER),
+        ("user", node.superuser),
         ("dbname", "shop"),
     ])
 }

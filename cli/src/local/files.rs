@@ -20,7 +20,7 @@ use super::server::Server;
 use super::{Installation, ROLE, Result, Setup, failed, own_dir, user};
 
 /// The name of the host and the address of both nodes.
-const LOOPBACK: &str = "127.0.0.1";
+pub(super) const LOOPBACK: &str = "127.0.0.1";
 const DROP_IN: &str = "/etc/systemd/system/pgleap-agent.service.d/local.conf";
 
 /// For the old and the new server, the units through which the agent has systemd start them.
@@ -64,7 +64,13 @@ impl Installation {
         let state =
             ["agent", "coordinator", "pgleap.log", "pgleap-agent.log"].map(|name| self.state_dir.join(name));
         let units = TRIGGERS.iter().map(|name| Path::new(UNIT_DIRECTORY).join(name)).chain([DROP_IN.into()]);
-        config.into_iter().chain(state).chain(units.filter(|_| self.systemd)).collect()
+        let remote = super::remote::FILES.iter().filter(|_| !self.sources.is_empty());
+        config
+            .into_iter()
+            .chain(remote.map(|name| self.config_dir.join(name)))
+            .chain(state)
+            .chain(units.filter(|_| self.systemd))
+            .collect()
     }
 
     /// The fleet file, as text and parsed. Changes nothing.
@@ -82,7 +88,7 @@ impl Installation {
         used_ports.extend(
             (server.port..u16::MAX).take(100).filter(|port| TcpListener::bind(("0.0.0.0", *port)).is_err()),
         );
-        let mut new = SameHosts { major: setup.to, used_ports, ..SameHosts::default() };
+        let mut new = SameHosts { major: setup.to(), used_ports, ..SameHosts::default() };
         imported.members.truncate(1);
         let member = &mut imported.members[0];
         (member.name, member.address) = ("local".to_owned(), LOOPBACK.to_owned());
@@ -100,7 +106,7 @@ impl Installation {
             .or_else(|| new.versioned(&imported.bin_dir, old))
             .filter(|directory| Path::new(directory).join("pg_upgrade").exists());
         let bin_dir = bin_dir.ok_or_else(|| {
-            Diagnostic::unspecified(format!("could not find the binaries of PostgreSQL {}", setup.to))
+            Diagnostic::unspecified(format!("could not find the binaries of PostgreSQL {}", setup.to()))
                 .with_hint("Install them, or specify their directory with --bin-dir.")
         })?;
 
@@ -164,7 +170,13 @@ impl Installation {
         Ok(triggers)
     }
 
-    pub(super) fn write_files(&self, server: &Server, cluster: &ClusterSpec, password: &str) -> Result<()> {
+    /// `server` is the old one if it runs on this host. `private` has the names and texts of the agent's further files.
+    pub(super) fn write_files(
+        &self,
+        server: Option<&Server>,
+        cluster: &ClusterSpec,
+        private: &[(&str, String)],
+    ) -> Result<()> {
         let (file, ca, now) =
             (|name: &str| self.config_dir.join(name), own_dir().join("ca"), Timestamp::now());
         for directory in
@@ -205,10 +217,11 @@ impl Installation {
             .chain(linked_wal.map(|path| path.to_string_lossy().into_owned()))
             .chain(["/etc/pgbouncer".to_owned()])
             .collect();
-        let triggers = self.write_triggers(server, cluster)?;
+        let triggers =
+            server.map(|server| self.write_triggers(server, cluster)).transpose()?.unwrap_or_default();
         let agent = serde_json::json!({ "start_triggers": triggers, "host": LOOPBACK, "listen": old.agent, "state_dir": self.state_dir.join("agent"), "tls_dir": file("agent-tls"), "roots": roots });
         write(&file("agent.toml"), &toml::to_string(&agent).map_err(failed("write agent.toml"))?)?;
-        write(&file("pgpass"), &format!("{LOOPBACK}:*:*:{ROLE}:{password}\n"))?;
+        private.iter().try_for_each(|(name, text)| write(&file(name), text))?;
         if !self.systemd {
             return Ok(());
         }
@@ -223,6 +236,7 @@ impl Installation {
         let writable: String = roots
             .iter()
             .chain([&old.socket_dir])
+            .filter(|path| !path.is_empty())
             .map(|path| format!("ReadWritePaths={:?}\n", format!("-{}", path.replace('%', "%%"))))
             .collect();
         Path::new(DROP_IN)
@@ -236,12 +250,12 @@ impl Installation {
             })
             .map_err(failed("configure the agent's unit"))?;
         let coordinator = user("pgleap")?;
-        let owners = ["agent.toml", "agent-tls", "pgpass"].map(|name| (name, server.uid, server.gid));
-        for (name, uid, gid) in owners.into_iter().chain([(
-            "coordinator-tls",
-            coordinator.uid.as_raw(),
-            coordinator.gid.as_raw(),
-        )]) {
+        let agent = user("postgres")?;
+        let names = ["agent.toml", "agent-tls"].into_iter().chain(private.iter().map(|(name, _)| *name));
+        let owners = names.map(|name| (name, agent.uid.as_raw(), agent.gid.as_raw()));
+        for (name, uid, gid) in
+            owners.chain([("coordinator-tls", coordinator.uid.as_raw(), coordinator.gid.as_raw())])
+        {
             // A directory comes last: its new owner could replace what is in it.
             let inside =
                 std::fs::read_dir(file(name)).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -1,6 +1,8 @@
-//! `pgleap local`: installs the ordinary coordinator and agent on loopback, for a side-by-side upgrade of one server.
+//! `pgleap local`: installs the ordinary coordinator and agent on loopback, for a side-by-side upgrade of one server
+//! or a copy of a remote one.
 
 mod files;
+mod remote;
 mod server;
 mod services;
 
@@ -36,8 +38,8 @@ pub enum Local {
     /// Discover the running server, write certificates, configuration and fleet file, and start coordinator and agent
     ///
     /// As root, it uses systemd. As the user that runs PostgreSQL, it starts plain processes; run it again after a
-    /// reboot. In the server, it only creates the replication role "pgleap".
-    Setup(Setup),
+    /// reboot. In the server, it only creates the replication role "pgleap". With --source, it changes no server.
+    Setup(Box<Setup>),
     /// Stop coordinator and agent, and remove their files and the role; PostgreSQL and its data remain
     Remove,
 }
@@ -45,8 +47,8 @@ pub enum Local {
 #[derive(Debug, Args)]
 pub struct Setup {
     /// Major version to upgrade to
-    #[arg(long, value_name = "MAJOR", value_parser = crate::values::new_major())]
-    to: u32,
+    #[arg(long, value_name = "MAJOR", value_parser = crate::values::new_major(), required_unless_present = "target")]
+    to: Option<u32>,
     /// Port of the server, if several are running
     #[arg(long)]
     port: Option<u16>,
@@ -68,6 +70,8 @@ pub struct Setup {
     /// Enable data checksums on the new server
     #[arg(long)]
     enable_checksums: bool,
+    #[command(flatten)]
+    remote: remote::Options,
 }
 
 /// What `setup` has decided. It is written first, so that `remove` also cleans up after a failed `setup`.
@@ -83,6 +87,9 @@ struct Installation {
     /// Of the old and the new server.
     data_dirs: Vec<String>,
     to: u32,
+    /// The hosts and ports of remote servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<String>,
     superuser: String,
     /// The comment of the role, which identifies it in the old server and in its copies.
     role_comment: String,
@@ -108,7 +115,11 @@ impl Local {
             if let Some(kept) = installation.remove(out).await? {
                 out.notice(&format!("the saved data is now in \"{}\"", kept.display()));
             }
-            out.notice(&format!("removed the coordinator, the agent and their files, and dropped the role \"{ROLE}\" in the running servers"));
+            let role = match installation.sources.is_empty() {
+                true => format!(", and dropped the role \"{ROLE}\" in the running servers"),
+                false => "; pgleap's login remains in the servers".to_owned(),
+            };
+            out.notice(&format!("removed the coordinator, the agent and their files{role}"));
             if let Some(old) =
                 installation.data_dirs.first().filter(|old| Path::new(&format!("{old}-seed")).exists())
             {
@@ -120,14 +131,21 @@ impl Local {
             return Ok(());
         };
         let installation = match Installation::load()? {
-            Some(found) if found.is_complete && found.to == setup.to => found,
+            Some(found)
+                if found.is_complete
+                    && setup.to.is_none_or(|to| to == found.to)
+                    && found.sources == setup.remote.endpoints() =>
+            {
+                found
+            }
             Some(_) => {
                 return Err(Diagnostic::unspecified(
-                    "an earlier setup is incomplete, or is for another version",
+                    "an earlier setup is incomplete, or is for another version or server",
                 )
                 .with_hint("Run \"pgleap local remove\" first.")
                 .into());
             }
+            None if setup.remote.source.is_some() => Installation::create_remote(&setup, out).await?,
             None => Installation::create(&setup, out).await?,
         };
         let mut client = installation.connect().await?;
@@ -160,19 +178,24 @@ impl Local {
 }
 
 impl Setup {
+    /// The version of an own new server.
+    fn to(&self) -> u32 {
+        self.to.unwrap_or_default()
+    }
+
     fn server(&self) -> Result<Server> {
         let is_older = |server: &Server| {
             std::fs::read_to_string(server.data_dir.join("PG_VERSION"))
                 .ok()
                 .and_then(|text| PgVersion::parse(&text))
-                .is_some_and(|version| version.0 < self.to)
+                .is_some_and(|version| version.0 < self.to())
         };
         let mut servers = server::running();
         servers.retain(|server| is_older(server) && self.port.is_none_or(|port| port == server.port));
         let ports = Vec::from_iter(servers.iter().map(|server| server.port.to_string())).join(", ");
         let (message, hint) = match servers.pop() {
             None => (
-                format!("found no running primary that is older than PostgreSQL {}", self.to),
+                format!("found no running primary that is older than PostgreSQL {}", self.to()),
                 "Start it. Unless the user postgres runs it, run this command as its user.",
             ),
             Some(_) if !servers.is_empty() => {
@@ -227,9 +250,8 @@ impl Installation {
         self.connection().open().await
     }
 
-    async fn create(setup: &Setup, out: &Out) -> Result<Installation> {
-        let refusal =
-            |message: &str, hint: &str| Err(Diagnostic::unspecified(message).with_hint(hint).into());
+    /// Changes nothing.
+    fn new(setup: &Setup) -> Result<Installation> {
         let systemd = geteuid().is_root();
         if systemd
             && ![
@@ -246,6 +268,47 @@ impl Installation {
             );
         }
         services::program("pgleap-agent")?;
+        let (config_dir, state_dir) = if systemd {
+            ("/etc/pgleap".into(), "/var/lib/pgleap".into())
+        } else {
+            (own_dir(), home().join(".local/state/pgleap"))
+        };
+        let installation = Installation {
+            systemd,
+            config_dir,
+            state_dir,
+            coordinator: files::free_address(7430),
+            web: Some(files::free_address(7443)),
+            cluster: String::new(),
+            data_dirs: Vec::new(),
+            to: setup.to(),
+            sources: setup.remote.endpoints(),
+            superuser: setup.superuser.clone(),
+            role_comment: format!("pgleap local setup {}", request_id()),
+            is_complete: false,
+        };
+        if let Some(path) = installation.paths().iter().find(|path| path.exists()) {
+            return refusal(
+                &format!("\"{}\" already exists", path.display()),
+                "pgleap is installed on this host. Use that installation, or remove it.",
+            );
+        }
+        Ok(installation)
+    }
+
+    /// Starts the services with this fleet file.
+    async fn complete(&mut self, toml: String) -> Result<()> {
+        let fleet_file = self.config_dir.join("fleet.toml");
+        files::write(&fleet_file, &toml)?;
+        let request =
+            ApplyFleetRequest { toml, source: fleet_file.display().to_string(), request_id: request_id() };
+        self.connect().await?.apply_fleet(request).await?;
+        self.is_complete = true;
+        self.save()
+    }
+
+    async fn create(setup: &Setup, out: &Out) -> Result<Installation> {
+        let mut installation = Installation::new(setup)?;
         let server = setup.server()?;
         let imported = import_postgres::query_with(&mut server.psql(&setup.superuser)).await?;
         let physical = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL";
@@ -263,30 +326,6 @@ impl Installation {
         if !server.run(&setup.superuser, &format!("SELECT to_regrole('{ROLE}')")).await?.is_empty() {
             return refusal(&format!("role \"{ROLE}\" already exists"), "Rename or drop it.");
         }
-        let (config_dir, state_dir) = if systemd {
-            ("/etc/pgleap".into(), "/var/lib/pgleap".into())
-        } else {
-            (own_dir(), home().join(".local/state/pgleap"))
-        };
-        let mut installation = Installation {
-            systemd,
-            config_dir,
-            state_dir,
-            coordinator: files::free_address(7430),
-            web: Some(files::free_address(7443)),
-            cluster: String::new(),
-            data_dirs: Vec::new(),
-            to: setup.to,
-            superuser: setup.superuser.clone(),
-            role_comment: format!("pgleap local setup {}", request_id()),
-            is_complete: false,
-        };
-        if let Some(path) = installation.paths().iter().find(|path| path.exists()) {
-            return refusal(
-                &format!("\"{}\" already exists", path.display()),
-                "pgleap is installed on this host. Use that installation, or remove it.",
-            );
-        }
         let (toml, cluster) =
             installation.fleet_file(setup, &server, imported, can_swap && !setup.keep_ports)?;
         installation.cluster.clone_from(&cluster.name);
@@ -294,10 +333,9 @@ impl Installation {
             vec![cluster.old.nodes[0].data_dir.clone(), cluster.new.nodes[0].data_dir.clone()];
 
         installation.save()?;
-        let (password, fleet_file) =
-            (uuid::Uuid::new_v4().to_string(), installation.config_dir.join("fleet.toml"));
-        installation.write_files(&server, &cluster, &password)?;
-        files::write(&fleet_file, &toml)?;
+        let password = uuid::Uuid::new_v4().to_string();
+        let pgpass = format!("{}:*:*:{ROLE}:{password}\n", files::LOOPBACK);
+        installation.write_files(Some(&server), &cluster, &[("pgpass", pgpass)])?;
         // The check dumps the schema with this role.
         let reads = if PgVersion(cluster.old.version).has(Feature::ReadAllData) {
             "IN ROLE pg_read_all_data"
@@ -306,21 +344,15 @@ impl Installation {
         };
         let secret = literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
         server.run(&setup.superuser, &format!("CREATE ROLE {ROLE} LOGIN REPLICATION PASSWORD {secret} {reads}; COMMENT ON ROLE {ROLE} IS {}", literal(&installation.role_comment))).await?;
-        installation
-            .connect()
-            .await?
-            .apply_fleet(ApplyFleetRequest {
-                toml,
-                source: fleet_file.display().to_string(),
-                request_id: request_id(),
-            })
-            .await?;
-        installation.is_complete = true;
-        installation.save()?;
+        installation.complete(toml).await?;
         let new = &cluster.new.nodes[0];
         out.notice(&format!(
             "PostgreSQL {} on port {} will be upgraded to {} on port {}, in \"{}\"",
-            cluster.old.version, server.port, setup.to, new.port, new.data_dir
+            cluster.old.version,
+            server.port,
+            setup.to(),
+            new.port,
+            new.data_dir
         ));
         if cluster.swaps_ports() {
             out.notice("a switchover or rollback restarts both servers on each other's port, so clients only reconnect");
@@ -396,6 +428,10 @@ impl Installation {
         }
         Ok(kept)
     }
+}
+
+fn refusal<T>(message: &str, hint: &str) -> Result<T> {
+    Err(Diagnostic::unspecified(message).with_hint(hint).into())
 }
 
 fn failed<E: Display>(action: &str) -> impl Fn(E) -> Failure {

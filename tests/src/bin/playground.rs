@@ -73,9 +73,11 @@ async fn play(args: &Args, lock: &PlaygroundLock) -> Result<()> {
     }
     let (old, new) = (args.old, args.new);
     let front = if args.no_traffic { "" } else { ", PgBouncer on two hosts, HAProxy" };
-    say(&format!(
-        "Creating a fleet: PostgreSQL {old} with a standby, hosts for PostgreSQL {new}{front}, and pgleap's agents and coordinators."
-    ))?;
+    let servers = match args.managed {
+        true => format!("managed instances of PostgreSQL {old} and {new}, PgBouncer"),
+        false => format!("PostgreSQL {old} with a standby, hosts for PostgreSQL {new}{front}"),
+    };
+    say(&format!("Creating a fleet: {servers}, and pgleap's agents and coordinators."))?;
     let mut scenario = Scenario::begin(args.options()).await?;
     scenario.fleet.passed();
     let env = lock.write_env(&playground::env(&scenario.fleet)?)?;

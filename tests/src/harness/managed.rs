@@ -69,7 +69,9 @@ async fn start(base: &Base, node: &Server, settings: &[(String, String)]) -> Res
 pub(super) async fn add_application(base: &Base, primary: &Server, escaped_password: &str) -> Result<()> {
     let password =
         if ROLE_PASSWORD == PASSWORD { escaped_password } else { &ROLE_PASSWORD.replace(':', "\\:") };
-    let lines = format!("{APP}:{password}\n{LOGIN}:{password}\npostgres:{escaped_password}\nreader:reads\n");
+    let lines = format!(
+        "{APP}:{password}\n{LOGIN}:{password}\n{OWN_SUPERUSER}:{password}\npostgres:{escaped_password}\nreader:reads\n"
+    );
     base.user.write(&base.join(ROLE_PASSWORDS), &lines, 0o600)?;
     let password = literal(ROLE_PASSWORD);
     let sql =

@@ -1,7 +1,7 @@
 //! The fleets of scenarios with a [managed service](crate::harness::managed).
 
 use crate::harness::TrafficOptions;
-use crate::harness::patroni::PatroniOptions;
+use crate::harness::patroni::{Hba, PatroniOptions};
 use crate::scenario::Options;
 use crate::switching;
 
@@ -28,6 +28,6 @@ pub fn onto_patroni() -> Options {
     fleet.old.nodes.push("o2".into());
     fleet.is_new_managed = false;
     fleet.new_nodes.push("n2".into());
-    fleet.new_patroni = Some(PatroniOptions::steady().for_new());
+    fleet.new_patroni = Some(PatroniOptions { hba: Hba::Dynamic, ..PatroniOptions::steady().for_new() });
     options
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::identity;
+use pgleap_postgres::labels;
 use pgleap_postgres::run_as::restore;
 use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::labels;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 use pgleap_system::error::{Code, Result, StepError, WithContext};

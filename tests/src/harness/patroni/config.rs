@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 
 use super::super::base::Base;
+use super::super::managed::LOGIN;
 use super::super::network::Network;
-use super::super::postgres::{APP, PASSWORD, REPLICATOR, SUPERUSER};
+use super::super::postgres::{APP, PASSWORD, REPLICATOR, SUPERUSER, Server};
 use super::{Hba, Member, NAMESPACE, Patroni, REST_USER};
 
 impl Patroni {
@@ -56,7 +57,7 @@ impl Patroni {
         }
         if options.hba == Hba::Dynamic {
             writeln!(out, "      pg_hba:")?;
-            write_hba(out, base, 6)?;
+            write_hba(out, base, server, 6)?;
         }
         writeln!(out, "  initdb:\n  - encoding: UTF8\n  - locale: C.UTF-8\n  - no-sync")?;
         for argument in initdb {
@@ -64,7 +65,7 @@ impl Patroni {
         }
         if options.hba == Hba::File {
             writeln!(out, "  pg_hba:")?;
-            write_hba(out, base, 2)?;
+            write_hba(out, base, server, 2)?;
         }
         writeln!(
             out,
@@ -74,8 +75,7 @@ impl Patroni {
              replication:\n      username: {replicator}\n      password: {password}\n  \
              basebackup:\n  - checkpoint: fast\n  - no-sync\n  parameters:\n    unix_socket_directories: {socket}",
             superuser = server.superuser,
-            replicator =
-                if server.superuser == SUPERUSER { REPLICATOR } else { crate::harness::managed::LOGIN },
+            replicator = if server.superuser == SUPERUSER { REPLICATOR } else { LOGIN },
             listen = base.network.listen(),
             address = server.address,
             port = server.port,
@@ -93,13 +93,13 @@ impl Patroni {
         }
         if options.hba == Hba::Local {
             writeln!(out, "  pg_hba:")?;
-            write_hba(out, base, 2)?;
+            write_hba(out, base, server, 2)?;
         }
         Ok(())
     }
 }
 
-fn write_hba(out: &mut String, base: &Base, indent: usize) -> std::fmt::Result {
+fn write_hba(out: &mut String, base: &Base, server: &Server, indent: usize) -> std::fmt::Result {
     // Accept the superuser from every address. Patroni uses this role, and others may use it from another
     // machine.
     let superuser = format!("host all {SUPERUSER} {} scram-sha-256\n", base.network.wide_range());
@@ -107,6 +107,9 @@ fn write_hba(out: &mut String, base: &Base, indent: usize) -> std::fmt::Result {
     if matches!(base.network, Network::Hosts(_)) {
         // A Patroni whose server listens on every address reaches it by `localhost`.
         writeln!(rules, "host all,replication {SUPERUSER},{REPLICATOR} 127.0.0.1/32 scram-sha-256")?;
+    }
+    if server.superuser != SUPERUSER {
+        rules = rules.replace(SUPERUSER, server.superuser).replace(REPLICATOR, LOGIN);
     }
     for line in rules.lines() {
         writeln!(out, "{:indent$}- {line}", "")?;

@@ -3,6 +3,7 @@
 mod ddl;
 mod fence;
 mod journeys;
+mod one_machine;
 mod plan;
 mod schema;
 mod sync;
