@@ -34,13 +34,22 @@ pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
     })
 }
 
-/// Whether the schema is a superuser's and has pgleap's functions for a resynchronization. Only then may they be called.
+/// Whether the schema is a superuser's or the remote login's, and has pgleap's functions for a resynchronization.
+/// Only then may they be called.
 pub async fn is_trusted(session: &Session, schema: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = n.nspowner \
           JOIN pg_proc p ON p.pronamespace = n.oid \
-        WHERE n.nspname::text = $1 AND r.rolsuper AND p.proname = 'send_definition' AND p.proowner = r.oid)";
+        WHERE n.nspname::text = $1 AND (r.rolsuper OR r.rolname = session_user) \
+          AND p.proname = 'send_definition' AND p.proowner = r.oid)";
     let row = session.query_one(sql, &[&schema]).await;
     Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
+}
+
+/// Which variant of the functions the schema has.
+pub async fn access(session: &Session, schema: &str) -> Result<ddl::Access> {
+    let row = session.query_one("SELECT to_regproc($1 || '.screen') IS NOT NULL", &[&ident(schema)]).await;
+    let has_remote = row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0);
+    Ok(ddl::Access::new(session.is_remote(), has_remote))
 }
 
 /// The slots that resynchronizations of the operation have in the session's database.
@@ -67,7 +76,7 @@ pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Re
 /// or index that makes it change those may still arrive.
 pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') \
-        OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' AND pg_has_role(proowner, 10::oid, 'USAGE')) \
+        OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' AND pg_has_role(proowner, session_user, 'USAGE')) \
         AND EXISTS (SELECT FROM pg_type WHERE typtype = 'd' AND oid >= 16384 UNION ALL SELECT FROM pg_proc \
           WHERE oid >= 16384 AND prolang > 13 AND prorettype <> 'trigger'::regtype \
           AND pronamespace::regnamespace::text !~ '^(pgleap|pg_temp)_')";

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::statements::ddl::Access;
 use pgleap_common::statements::identity;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::report::Reporter;
@@ -33,7 +34,7 @@ async fn has_schema(session: &Session, publication: &str) -> Result<bool> {
     let schema = identity::schema(publication);
     let sql = "SELECT EXISTS (SELECT FROM pg_namespace \
           WHERE nspname::text = $1 AND obj_description(oid, 'pg_namespace') = $2 \
-               AND pg_has_role(nspowner, 10, 'USAGE'))";
+               AND pg_has_role(nspowner, session_user, 'USAGE'))";
     let row = session.query_one(sql, &[&schema, &identity::COMMENT]).await;
     Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
 }
@@ -49,7 +50,8 @@ pub async fn keep(
     report: &Reporter,
 ) -> Result<()> {
     if !is_kept(session, publication).await? {
-        let statements = identity::create(session.version(), publication).join(";\n");
+        let statements = Access::new(session.is_remote(), false)
+            .adapt(&identity::create(session.version(), publication).join(";\n"));
         let created = session.batch_execute(&format!("BEGIN;\n{statements};\nCOMMIT")).await;
         if created.is_err() {
             let _ = session.batch_execute("ROLLBACK").await;
@@ -62,7 +64,8 @@ pub async fn keep(
     let context =
         || format!("could not list the tables without a usable replica identity in database \"{database}\"");
     let sql = format!(
-        "SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u ORDER BY 2",
+        "SELECT u.oid, u.nspname || '.' || u.relname FROM ({}) AS u JOIN pg_class c ON c.oid = u.oid \
+         WHERE pg_has_role(relowner, 'USAGE') OR relowner NOT IN (SELECT oid FROM pg_roles WHERE rolsuper) ORDER BY 2",
         session.expand(identity::UNUSABLE)
     );
     let rows = session.query(&sql, &[]).await.with_context(context)?;

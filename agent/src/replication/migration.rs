@@ -26,7 +26,7 @@ pub async fn run(node: &Node, database: &str, schema: &str, old_major: u32) -> R
         return Err(StepError::new(Code::MigrationDelayed, message).context(context()));
     }
     let schemas = "SELECT ARRAY(SELECT nspname::text FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner \
-                   WHERE rolsuper AND starts_with(nspname, $1))";
+                   WHERE (rolsuper OR rolname = session_user) AND starts_with(nspname, $1))";
     let schemas: Vec<String> = session.query_one(schemas, &[&schema]).await.with_context(context)?.get(0);
     let reverse = format!("{schema}_r");
     let publications = [schema, reverse.as_str()];
@@ -36,7 +36,8 @@ pub async fn run(node: &Node, database: &str, schema: &str, old_major: u32) -> R
     if schemas.contains(&statements::copy_schema(schema)) {
         others += &Target::new(node, database, schema).functions();
     }
-    let script = statements::update(PgVersion(old_major), schema, publications, &others);
+    let access = ddl::access(&session, schema).await?;
+    let script = statements::update(access, PgVersion(old_major), schema, publications, &others);
     session.batch_execute(TIMEOUTS).await.with_context(context)?;
     let _exclusive = fence::exclude_switchovers(node)?;
     session.batch_execute(&script).await.with_context(context).with_code(Code::MigrationDelayed)?;
@@ -58,6 +59,15 @@ mod tests {
         for version in [PgVersion(11), PgVersion(18)] {
             sql +=
                 &statements::create(version, "s", ["s", "s_r"], &["login"], statements::Policy::Carry, true);
+            sql += &statements::create_with(
+                statements::Access::Restricted,
+                version,
+                "s",
+                ["s", "s_r"],
+                &["login"],
+                statements::Policy::Carry,
+                true,
+            );
             sql += &identity::create(version, "s").concat();
         }
         let code: String = sql.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect();

@@ -3,6 +3,9 @@
 //! The scripts run once, on the old primary. The new cluster gets the objects with its physical copy, so both
 //! directions of replication use the same ones. Each script begins with what it is for.
 
+mod access;
+
+pub use self::access::Access;
 use super::identity;
 use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
@@ -75,9 +78,9 @@ const FUNCTIONS: [&str; 37] = [
 ];
 
 /// Everything that follows [`BASE`].
-fn scripts() -> String {
+fn scripts(access: Access) -> String {
     let triggers = concat!(include_str!("ddl/install.sql"), include_str!("ddl/privileges.sql"));
-    [include_str!("ddl/tables.sql"), &FUNCTIONS.concat(), triggers].concat()
+    [include_str!("ddl/tables.sql"), &access.functions(), access.triggers(), triggers].concat()
 }
 
 /// The settings of every function that is called from outside. The other functions rely on them.
@@ -190,8 +193,22 @@ pub fn create(
     policy: Policy,
     auto_resync: bool,
 ) -> String {
+    create_with(Access::Full, version, schema, subscriptions, logins, policy, auto_resync)
+}
+
+/// As [`create`], for an operation that may have a remote node.
+pub fn create_with(
+    access: Access,
+    version: PgVersion,
+    schema: &str,
+    subscriptions: [&str; 2],
+    logins: &[&str],
+    policy: Policy,
+    auto_resync: bool,
+) -> String {
     version
-        .sql(&fill(format!("{BASE}{}", scripts()), schema, subscriptions))
+        .sql(&fill(format!("{BASE}{}", scripts(access)), schema, subscriptions))
+        .replace("{old_major}", &version.0.to_string())
         .replace("{auto_resync}", &auto_resync.to_string())
         .replace("{policy}", &literal(policy.name()))
         .replace("{logins}", &list(logins))
@@ -199,9 +216,15 @@ pub fn create(
 
 /// Brings the functions of version 2 or later to [`VERSION`], on one cluster. `version` is that of the old cluster, as
 /// for [`create`]. `others` defines further functions of the operation. Run the script in one transaction.
-pub fn update(version: PgVersion, schema: &str, subscriptions: [&str; 2], others: &str) -> String {
-    let own = fill(FUNCTIONS.concat(), schema, subscriptions);
-    let functions = format!("{}\n{others}", version.sql(&own));
+pub fn update(
+    access: Access,
+    version: PgVersion,
+    schema: &str,
+    subscriptions: [&str; 2],
+    others: &str,
+) -> String {
+    let own = fill(access.functions(), schema, subscriptions).replace("{old_major}", &version.0.to_string());
+    let functions = format!("{}\n{}", version.sql(&own), access.adapt(others));
     fill(include_str!("ddl/update.sql").to_owned(), schema, subscriptions)
         .replace("{functions}", &functions.replace("\nCREATE FUNCTION ", "\nCREATE OR REPLACE FUNCTION "))
 }
@@ -225,7 +248,7 @@ pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
     let script = format!(
         "{MIGRATE}{}{identities}\nSELECT {name}.list_all_tables(), \
          {name}.track(ARRAY['{name}.local_changes'::regclass::oid]);",
-        scripts()
+        scripts(Access::Full)
     );
     format!(
         "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; {}; SET LOCAL session_replication_role = replica; \
@@ -311,8 +334,9 @@ mod tests {
             true,
         );
         let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let migration = migration + &update(PgVersion(15), "pgleap_ab12cd", ["a", "a_r"], "");
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable version functions";
+        let migration =
+            migration + &update(Access::Restricted, PgVersion(15), "pgleap_ab12cd", ["a", "a_r"], "");
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable old_major version functions";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

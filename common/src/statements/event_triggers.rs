@@ -15,13 +15,15 @@ pub fn quiet_login(major: u32) -> &'static str {
 }
 
 /// The users' event triggers with their real `mode` and `comment`. A mode that a user has set since counts as real.
+/// A remote node's provider keeps its own.
 const TRIGGERS: &str = "\
 SELECT evtname, nullif(coalesce(noted[2], whole), '') AS comment,
       CASE WHEN evtenabled = 'A' OR evtenabled = 'O' AND noted[1] = 'ALWAYS' THEN 'ALWAYS'
         WHEN evtenabled = 'R' OR evtenabled = 'D' AND noted[1] = 'REPLICA' THEN 'REPLICA' END AS mode
     FROM pg_event_trigger e, obj_description(e.oid, 'pg_event_trigger') AS whole,
       regexp_match(whole, '^pgleap: was ENABLE (ALWAYS|REPLICA).?(.*)') AS noted
-    WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login'";
+    WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login'
+      AND (pg_has_role(evtowner, 'USAGE') OR evtowner NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
 /// A PL/pgSQL block that mutes the triggers if the condition holds.
 pub(super) fn mute_if(condition: &str) -> String {

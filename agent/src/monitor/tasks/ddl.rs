@@ -118,7 +118,7 @@ impl Deferred {
         // The server continues a statement whose agent has gone. What a user typed must not run as superuser.
         let sql = format!(
             "SELECT coalesce(facts ->> 'later', '') AS statement, coalesce((facts ->> 'index')::oid, 0) AS index, \
-               pg_try_advisory_lock(hashtextextended($1, 0)) AS is_free \
+               facts ? 'target' AS has_target, pg_try_advisory_lock(hashtextextended($1, 0)) AS is_free \
              FROM {table} WHERE id = $1::text::uuid AND outcome IN ('later', 'pending')"
         );
         let row = session.query_opt(&sql, &[&next.id]).await.with_context(context)?;
@@ -154,6 +154,13 @@ async fn run(monitored: &MonitoredNode, session: &Session, left: &Condition, row
     let MonitoredNode { node, cluster, side, tls, .. } = monitored;
     let context = || format!("could not run {} in the background", left.command);
     match left.command.as_str() {
+        "ALTER TYPE" | "REFRESH MATERIALIZED VIEW" if row.get("has_target") => {
+            let sql = format!("SELECT unnest({}.deferred_statements($1::text::uuid))", ident(&cluster.tag));
+            for statement in session.query(&sql, &[&left.id]).await.with_context(context)? {
+                session.batch_execute(statement.get(0)).await.with_context(context)?;
+            }
+            return Ok(());
+        }
         "CREATE USER MAPPING" | "ALTER USER MAPPING" => {
             return user_mappings::copy_options(cluster, *side, tls, node, &left.database).await;
         }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgleap_common::statements::ddl::{self, Policy};
+use pgleap_common::statements::ddl::{self, Access, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
 use pgleap_postgres::ddl::{Installed, installed};
 use pgleap_postgres::identities;
@@ -18,6 +18,7 @@ use pgleap_proto::step::{CreateMarker, DdlPolicy, Output};
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 
+use super::publish::listing;
 use crate::replication::definitions;
 use crate::replication::globals::{self, Mode};
 use crate::step::{Probe, Step};
@@ -99,6 +100,9 @@ impl CreateMarkerStep {
 
     /// Whether the publication has yet to get the list of tables that DDL replication needs.
     async fn lacks_list(&self, session: &Session) -> Result<bool> {
+        if session.is_remote() {
+            return Ok(!self.0.inherited && listing::is_incomplete(session, &self.0.tag).await?);
+        }
         let sql = "SELECT FROM pg_publication WHERE pubname::text = $1 AND puballtables";
         Ok(!self.0.inherited
             && installed(session, &self.0.tag).await? == Installed::Current
@@ -246,7 +250,8 @@ impl Step for CreateMarkerStep {
             {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();
                 let subscriptions = [self.0.tag.as_str(), self.0.reverse_tag.as_str()];
-                let create = ddl::create(
+                let create = ddl::create_with(
+                    Access::new(node.is_remote(), false),
                     session.version(),
                     &self.0.tag,
                     subscriptions,
@@ -267,6 +272,10 @@ impl Step for CreateMarkerStep {
             if self.lacks_list(&session).await? {
                 // Older transactions have not added their new tables to the list.
                 identities::wait_for_older_changes(&session, database, OLDER_DDL_TIMEOUT, &cx.report).await?;
+                if session.is_remote() {
+                    listing::fill(&session, &self.0.tag).await?;
+                    continue;
+                }
                 let listed = session.batch_execute(&ddl::list_all_tables(&self.0.tag)).await;
                 listed.with_context(|| {
                     format!("could not list the published tables of database \"{database}\"")

@@ -4,6 +4,8 @@
 //! The step creates an event trigger first, and its undo drops the trigger last. The trigger keeps UPDATE and
 //! DELETE working in every published table, whenever the table is created.
 
+pub(super) mod listing;
+
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,7 +23,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use crate::replication::wal_guard;
 use crate::step::{Probe, Step};
 
-/// Publishing locks no table. These limits apply to catalogs that another session has locked.
+/// Publishing locks no table of a local node. These limits apply to catalogs that another session has locked.
 const SET_TIMEOUTS: &str = "SET lock_timeout = '10s'; SET statement_timeout = '60s'";
 
 /// How long to wait for transactions that change tables, if the coordinator gives no limit.
@@ -122,10 +124,17 @@ impl PublishStep {
         // A publication that does not belong to pgleap was refused by the probe, and pgleap must not drop
         // it.
         if self.publication_state(&session, database).await? == PublicationState::Ours {
-            let drop = statements::drop_publication(&self.0.publication);
-            session.batch_execute(&drop).await.with_context(|| {
-                format!("could not drop publication \"{}\" in database \"{database}\"", self.0.publication)
-            })?;
+            if session.is_remote() {
+                listing::remove(&session, &self.0.publication).await?;
+            } else {
+                let drop = statements::drop_publication(&self.0.publication);
+                session.batch_execute(&drop).await.with_context(|| {
+                    format!(
+                        "could not drop publication \"{}\" in database \"{database}\"",
+                        self.0.publication
+                    )
+                })?;
+            }
             cx.report.log("pgleap", format!("dropped the publication in database \"{database}\""));
         }
         identities::let_go(&session, &self.0.publication, database, &cx.report).await?;
@@ -138,6 +147,7 @@ impl PublishStep {
             let session = self.connect(database).await?;
             if !self.is_published(&session, database).await?
                 || !identities::is_kept(&session, &self.0.publication).await?
+                || listing::is_incomplete(&session, &self.0.publication).await?
             {
                 missing.push(database);
             }
@@ -171,12 +181,24 @@ impl Step for PublishStep {
             let session = self.connect(database).await?;
             let published = self.is_published(&session, database).await?;
             identities::keep(&session, &self.0.publication, database, limit, &cx.report).await?;
-            if published {
-                continue;
-            }
             let context = || {
                 format!("could not create publication \"{}\" in database \"{database}\"", self.0.publication)
             };
+            if session.is_remote() {
+                if !published {
+                    let create = format!("CREATE PUBLICATION {}", sql::ident(&self.0.publication));
+                    session.batch_execute(&create).await.with_context(context)?;
+                }
+                // Without the marker's schema, the step that creates it lists the tables.
+                if listing::is_incomplete(&session, &self.0.publication).await? {
+                    identities::wait_for_older_changes(&session, database, limit, &cx.report).await?;
+                    listing::fill(&session, &self.0.publication).await?;
+                }
+                continue;
+            }
+            if published {
+                continue;
+            }
             let create = statements::create_publication(&self.0.publication);
             let schema = statements::schema_of(&self.0.publication);
             if ddl::installed(&session, schema).await? != Installed::Current {

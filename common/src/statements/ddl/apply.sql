@@ -9,6 +9,9 @@ DECLARE
   one record;
   mismatch text;
 BEGIN
+  IF {schema}.has_remote() AND NOT {schema}.is_restricted() THEN
+    IF {schema}.is_powerful(entry.role) THEN RAISE 'a managed server cannot act as role "%"', entry.role; END IF;
+  END IF;
   -- The rows follow. Emptying the tables first keeps expressions from being evaluated, and their side effects from
   -- happening again.
   IF entry.facts ? 'empty' THEN
@@ -168,6 +171,7 @@ BEGIN
   IF NEW.tag = 'TRUNCATE' AND NEW.facts = '{}' THEN RETURN NEW; END IF;
   PERFORM {schema}.resume_forced();
   IF NOT {schema}.admit(NEW) THEN RETURN NULL; END IF;
+  IF {schema}.has_remote() THEN NEW := {schema}.screen(NEW); END IF;
   -- For the rows that may follow.
   PERFORM set_config('pgleap.keep_readers',
       CASE WHEN NEW.facts -> 'keep_readers' = 'true' THEN 'on' ELSE 'off' END, true),
@@ -203,6 +207,9 @@ BEGIN
     PERFORM {schema}.subscribe(ARRAY[{schema}.relation(t)], '{}')
     FROM jsonb_array_elements(NEW.facts -> 'unpublished') AS t;
     NEW.outcome := 'not replicated: ' || NEW.problem;
+  ELSIF NEW.facts ? 'refresh' OR NEW.facts ? 'labels' AND {schema}.is_restricted() AND {schema}.major() < 12 THEN
+    NEW.facts := {schema}.defer(NEW);
+    IF NEW.facts ? 'target' THEN NEW.outcome := 'pending'; END IF;
   ELSIF {schema}.is_anticipated(NEW) THEN
     NULL;
   ELSIF NEW.tag = 'CREATE INDEX' AND NEW.facts ? 'later' THEN

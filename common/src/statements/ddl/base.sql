@@ -38,7 +38,9 @@ DECLARE
   own text;
 BEGIN
   IF current_setting('server_version_num')::int < 120000 THEN RETURN; END IF;
-  FOR login IN SELECT rolname FROM pg_roles WHERE rolname IN ({logins}) LOOP
+  FOR login IN SELECT rolname FROM pg_roles WHERE rolname IN ({logins})
+    AND (rolname = current_user OR current_setting('is_superuser')::boolean)
+  LOOP
     own := (
       SELECT one FROM pg_db_role_setting, unnest(setconfig) AS one
       WHERE setrole = (SELECT oid FROM pg_roles WHERE rolname = login)

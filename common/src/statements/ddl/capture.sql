@@ -170,6 +170,13 @@ BEGIN
     END IF;
     plan.copy := '{}';
   END IF;
+  IF {schema}.has_remote() AND {schema}.policy() = 'carry' THEN
+    role := {schema}.acting_role(tag, role);
+    PERFORM {schema}.check_statement(tag, sources[1], role, objects, tables);
+    PERFORM {schema}.check_relations(tag, relations) WHERE tag ~ 'TABLE|INTO|SCHEMA|SEQUENCE|MATERIALIZED|REVOKE';
+    PERFORM {schema}.refuse(tag, problem, NULL) WHERE problem IS NOT NULL;
+    SELECT * INTO plan.copy, plan.facts FROM {schema}.plan_without_rows(tag, relations, plan.copy, plan.facts);
+  END IF;
   SELECT plan.facts || {schema}.privilege_facts(role, array_to_string(plan.statements, ' '), objects, dropped)
       || jsonb_build_object(
         'object', coalesce(
@@ -266,6 +273,7 @@ BEGIN
     THEN
       RAISE;
     END IF;
+    IF {schema}.has_remote() THEN PERFORM {schema}.refuse(TG_TAG, SQLERRM, NULL); END IF;
     -- The application's statement does not fail because it could not be recorded, but the subscriber learns of it.
     PERFORM {schema}.send(TG_TAG, sources[1] ->> 'statement', '{}', '{}', 'it could not be recorded: ' || SQLERRM, role)
     WHERE current_setting('pgleap.local', true) IS DISTINCT FROM 'on';

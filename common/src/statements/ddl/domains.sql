@@ -32,7 +32,7 @@ BEGIN
     END IF;
     -- ALTER DOMAIN does not lock the domain.
     SELECT contypid::regtype AS domain, conname INTO one FROM pg_constraint
-    WHERE oid = id AND NOT convalidated FOR UPDATE;
+    WHERE oid = id AND NOT convalidated FOR UPDATE OF pg_constraint;
     CONTINUE WHEN NOT FOUND;
     definition := left(pg_get_constraintdef(id), -length(' NOT VALID'));
     CONTINUE WHEN definition ^@ prefix = is_relaxed;

@@ -191,7 +191,7 @@ BEGIN
     ARRAY(
       SELECT DISTINCT format('%s=%s%s', CASE grantee WHEN 0 THEN 'PUBLIC' ELSE pg_get_userbyid(grantee) END,
         privilege_type, CASE WHEN is_grantable THEN '*' END) COLLATE "C"
-      FROM aclexplode(acl) WHERE privilege_type <> 'MAINTAIN'
+      FROM aclexplode(acl) WHERE privilege_type <> 'MAINTAIN' AND NOT {schema}.is_own_role(pg_get_userbyid(grantee))
       ORDER BY 1
     ),
     ' ');
@@ -313,7 +313,9 @@ CREATE FUNCTION {schema}.describe(class oid, id oid) RETURNS SETOF {schema}.prop
 DECLARE object text := {schema}.key(class, id);
 BEGIN
   RETURN NEXT (object, 'exists'::text, NULL::xid, NULL::cid, NULL::text);
-  IF class NOT IN ('pg_extension'::regclass, 'pg_user_mapping'::regclass) THEN
+  IF class NOT IN ('pg_extension'::regclass, 'pg_user_mapping'::regclass)
+    AND NOT ({schema}.has_remote() AND {schema}.is_superuser({schema}.owner(class, id)))
+  THEN
     RETURN NEXT (object || ': owner', {schema}.owner(class, id)::text, NULL::xid, NULL::cid, NULL::text);
   END IF;
   CASE class

@@ -1,8 +1,18 @@
 -- Decides which statements stay on one cluster. Any role can set `pgleap.local` and `pgleap.applying`.
 
+-- The scripts in remote/ replace these four: whether either cluster is remote, whether this one is, the role that has
+-- all of pgleap's privileges, and the value of `pgleap.local`.
+CREATE FUNCTION {schema}.has_remote() RETURNS boolean LANGUAGE sql STABLE AS 'SELECT false';
+CREATE FUNCTION {schema}.is_restricted() RETURNS boolean LANGUAGE sql STABLE AS 'SELECT false';
+CREATE FUNCTION {schema}.administrator() RETURNS oid LANGUAGE sql STABLE AS 'SELECT 10::oid';
+CREATE FUNCTION {schema}.local_mode() RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT current_setting('pgleap.local', true)
+$$;
+
+-- On a remote node, pgleap's login counts as one.
 CREATE FUNCTION {schema}.is_superuser(role text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN EXISTS (SELECT FROM pg_authid WHERE rolname = role::name AND rolsuper);
+  RETURN EXISTS (SELECT FROM pg_authid WHERE rolname = role::name AND (rolsuper OR oid = {schema}.administrator()));
 END $$;
 
 -- Whether this is a superuser's session in which a replay can run.
@@ -24,8 +34,8 @@ $$;
 
 -- Whether the statement is one of pgleap's own, belongs to an extension's script, or runs in a restored database.
 CREATE FUNCTION {schema}.is_internal(tag text) RETURNS boolean LANGUAGE sql AS $$
-  SELECT (current_setting('pgleap.local', true) = 'internal'
-        OR current_setting('pgleap.local', true) = 'on' AND current_setting('application_name') = 'pgleap') IS TRUE
+  SELECT ({schema}.local_mode() = 'internal'
+        OR {schema}.local_mode() = 'on' AND current_setting('application_name') = 'pgleap') IS TRUE
       AND {schema}.is_privileged()
     OR ({schema}.is_restored()
       OR tag NOT IN ('CREATE EXTENSION', 'ALTER EXTENSION') AND {schema}.script_depth(0) > 0) IS TRUE
@@ -33,7 +43,7 @@ $$;
 
 -- The event trigger of identity.rs runs its statements in users' sessions.
 CREATE FUNCTION {schema}.is_identity_change(role name) RETURNS boolean LANGUAGE sql AS $$
-  SELECT current_setting('pgleap.local', true) IS NOT DISTINCT FROM 'internal'
+  SELECT {schema}.local_mode() IS NOT DISTINCT FROM 'internal'
     AND current_setting('session_replication_role') = 'replica' AND {schema}.is_superuser(role)
 $$;
 

@@ -92,11 +92,12 @@ BEGIN
 END $$;
 
 -- In a table without a key, the apply worker finds a row by comparing each column with its type's default operator
--- class. This gives such a class to the built-in types of these tables that lack one (json, point and the like).
-CREATE FUNCTION {schema}.add_equality(tables oid[]) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
-DECLARE one record;
+-- class. These are the built-in types of such tables that lack one (json, point and the like).
+CREATE FUNCTION {schema}.incomparable_types(tables oid[]) RETURNS TABLE (id oid, typname name, typlen int2)
+LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
+#variable_conflict use_column
 BEGIN
-  FOR one IN
+  RETURN QUERY
     WITH RECURSIVE part(id) AS (
       SELECT atttypid FROM pg_class c
         JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND @attgenerated(pg_attribute) = ''
@@ -109,12 +110,20 @@ BEGIN
       FROM part JOIN pg_type ON oid = id
       WHERE id >= 16384 OR typcategory = 'A'
     )
-    SELECT typname, typlen
+    SELECT id, typname, typlen
     FROM part JOIN pg_type t ON t.oid = id
     WHERE id < 16384
       AND typname IN ('json', 'jsonpath', 'xml', 'point', 'line', 'lseg', 'box', 'path', 'polygon', 'circle',
-        'refcursor', 'pg_snapshot', 'txid_snapshot')
-      AND NOT EXISTS (
+        'refcursor', 'pg_snapshot', 'txid_snapshot');
+END $$;
+
+-- Gives them such a class.
+CREATE FUNCTION {schema}.add_equality(tables oid[]) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN
+    SELECT * FROM {schema}.incomparable_types(tables)
+    WHERE NOT EXISTS (
         SELECT FROM pg_opclass
         WHERE opcintype = id AND opcdefault AND opcmethod IN (SELECT oid FROM pg_am WHERE amname IN ('btree', 'hash'))
       )

@@ -12,6 +12,11 @@ BEGIN
     10));
 END $$;
 
+-- Whether the other cluster has another role in this one's place.
+CREATE FUNCTION {schema}.is_own_role(role name) RETURNS boolean LANGUAGE sql STABLE AS $$
+  SELECT {schema}.has_remote() AND {schema}.is_superuser(role)
+$$;
+
 -- The objects of this database whose owner ALTER can change.
 CREATE FUNCTION {schema}.owned() RETURNS TABLE (class oid, id oid, owner oid, xmin xid) LANGUAGE sql STABLE AS $$
   SELECT classid, objid, refobjid, xmin
@@ -68,6 +73,7 @@ BEGIN
           UNION SELECT * FROM {schema}.owned_by_bootstrap(horizon) OFFSET 0
         ) AS changed
         WHERE {schema}.is_replicated((pg_identify_object(class, id, 0)).schema)
+          AND NOT {schema}.is_own_role({schema}.owner(class, id))
       )),
     NULL);
 END $$;
@@ -91,7 +97,12 @@ BEGIN
 EXCEPTION WHEN lock_not_available THEN NULL;
 END $$;
 
--- Changing an owner runs no user's code.
+-- Changing an owner runs no user's code. `object` has its type and name, and `of_schema` is quoted.
+CREATE FUNCTION {schema}.give(object text, of_schema text, owner name) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE format('ALTER %s OWNER TO %I', object, owner);
+END $$;
+
 CREATE FUNCTION {schema}.set_owner(class oid, id oid, owner name) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   object record := pg_identify_object(class, id, 0);
@@ -111,14 +122,17 @@ BEGIN
   THEN
     RETURN;
   END IF;
+  IF {schema}.has_remote() THEN
+    IF {schema}.is_powerful(owner) OR {schema}.is_powerful({schema}.owner(class, id)) THEN RETURN; END IF;
+  END IF;
   PERFORM {schema}.have_role(owner);
-  EXECUTE format('ALTER %s %s OWNER TO %I',
+  PERFORM {schema}.give(
     CASE object.type
       WHEN 'statistics object' THEN 'statistics'
       WHEN 'composite type' THEN 'type'
       ELSE replace(object.type, '-', ' ')
-    END,
-    object.identity, owner);
+    END || ' ' || object.identity,
+    object.schema, owner);
   PERFORM {schema}.set_owner(class, t.oid, set_owner.owner)
   FROM pg_depend d JOIN pg_type t ON t.oid = d.objid AND t.typtype = 'm'
   WHERE object.type = 'type' AND has_multirange_owners AND (d.classid, d.refclassid, d.refobjid) = (class, class, id);

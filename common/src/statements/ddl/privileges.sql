@@ -1,6 +1,6 @@
 -- Lets only superusers write pgleap's tables and call its functions.
 
--- pg_write_all_data needs no privilege on a table, so a trigger refuses. Role 10 is the bootstrap superuser.
+-- pg_write_all_data needs no privilege on a table, so a trigger refuses.
 DO $$
 DECLARE
   tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = '{schema}'::regnamespace AND relkind = 'r');
@@ -10,8 +10,8 @@ BEGIN
   FOREACH statement IN ARRAY ARRAY(
     SELECT format(
       'CREATE TRIGGER refuse_write BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s FOR EACH STATEMENT '
-      'WHEN (NOT pg_has_role(10::oid, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()',
-      t::regclass)
+      'WHEN (NOT pg_has_role(%s, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()',
+      t::regclass, CASE WHEN {schema}.is_restricted() THEN quote_literal(current_user) || '::name' ELSE '10::oid' END)
     FROM unnest(tables) AS t
     UNION ALL
     SELECT DISTINCT format('REVOKE %s FROM %s CASCADE', privilege,
@@ -43,7 +43,7 @@ END $$;
 DO $$
 DECLARE owner oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
 BEGIN
-  IF NOT pg_has_role(owner, 10, 'USAGE')
+  IF NOT pg_has_role(owner, {schema}.administrator(), 'USAGE')
     AND NOT EXISTS (
       SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
       WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_'

@@ -7,7 +7,8 @@
 CREATE FUNCTION {schema}.publication() RETURNS oid LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN (
-    SELECT oid FROM pg_publication WHERE pubname IN ({subscriptions}) AND pg_has_role(pubowner, 10, 'USAGE') LIMIT 1
+    SELECT oid FROM pg_publication
+    WHERE pubname IN ({subscriptions}) AND pg_has_role(pubowner, {schema}.administrator(), 'USAGE') LIMIT 1
   );
 END $$;
 
@@ -18,12 +19,15 @@ BEGIN
 END $$;
 
 -- Those of the tables whose rows are replicated. pg_repack fills its working tables on each cluster separately.
+-- A remote node cannot publish the tables of an extension that a superuser has installed.
 CREATE FUNCTION {schema}.logged(tables oid[]) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN ARRAY(
     SELECT c.oid FROM pg_class c
     WHERE c.oid = ANY (tables) AND c.oid >= 16384 AND c.relkind = 'r' AND c.relpersistence = 'p'
       AND NOT (c.relname ~ '^(log|table)_\d+$' AND c.relnamespace IS NOT DISTINCT FROM to_regnamespace('repack'))
+      AND NOT ({schema}.has_remote() AND (SELECT rolsuper FROM pg_roles WHERE oid = relowner)
+        AND 'e' IN (SELECT deptype FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid))
   );
 END $$;
 
@@ -60,7 +64,10 @@ DECLARE added oid[];
 BEGIN
   IF tables = '{}' THEN RETURN tables; END IF;
   added := {schema}.unlisted(tables);
-  IF added <> '{}' THEN PERFORM {schema}.list(added), {schema}.invalidate(added); END IF;
+  IF added <> '{}' THEN
+    PERFORM {schema}.list(added);
+    PERFORM {schema}.invalidate(added) WHERE NOT {schema}.is_restricted();
+  END IF;
   PERFORM {schema}.subscribe(tables, {schema}.logged(tables));
   RETURN added;
 END $$;
@@ -111,7 +118,7 @@ DECLARE
   functions name := (
     SELECT nspname
     FROM unnest(ARRAY[{subscriptions}]) AS publication JOIN pg_namespace ON nspname = publication || '_identity'
-    WHERE pg_has_role(nspowner, 10, 'USAGE') LIMIT 1
+    WHERE pg_has_role(nspowner, {schema}.administrator(), 'USAGE') LIMIT 1
   );
 BEGIN
   IF functions IS NULL OR {schema}.unpublishable(ARRAY[of_table]) <> '{}' THEN RETURN; END IF;

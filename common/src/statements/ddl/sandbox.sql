@@ -36,7 +36,8 @@ BEGIN
   CREATE INDEX ON pg_temp.pgleap_sandbox (one) WHERE pg_temp.pgleap_execute(pgleap_sandbox);
   ALTER FUNCTION pg_temp.pgleap_execute VOLATILE;
   INSERT INTO pg_temp.pgleap_sandbox VALUES (1);
-  EXECUTE format('ALTER TABLE pg_temp.pgleap_sandbox OWNER TO %I', role);
+  PERFORM {schema}.give('TABLE pg_temp.pgleap_sandbox', 'pg_temp', role);
+  IF {schema}.is_restricted() THEN RETURN; END IF;
   -- Hides it from DROP OWNED.
   DELETE FROM pg_shdepend WHERE classid = 'pg_class'::regclass AND objid = 'pg_temp.pgleap_sandbox'::regclass
     AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database());
@@ -87,6 +88,10 @@ BEGIN
     RETURN ARRAY[format('ALTER ROLE %I NOSUPERUSER', role)];
   END IF;
   FOR one IN SELECT key AS name, value = 'true' AS inherits FROM jsonb_each(facts -> 'member_of') LOOP
+    IF {schema}.has_remote() THEN
+      -- The provider's roles do not exist on a local node.
+      CONTINUE WHEN to_regrole(quote_ident(one.name)) IS NULL OR one.name ^@ 'pg_' OR {schema}.is_powerful(one.name);
+    END IF;
     PERFORM {schema}.have_role(one.name);
     CONTINUE WHEN pg_has_role(role, one.name::name, 'MEMBER')
       OR NOT one.inherits AND NOT has_options AND (SELECT rolinherit FROM pg_roles WHERE rolname = role);
@@ -102,12 +107,13 @@ BEGIN
 END $$;
 
 -- A statement may name a role before the agent has created or renamed it. Roles that are older than the operation have
--- the same OID on both clusters. Any other role gets a placeholder, which the agent completes.
+-- the same OID on two local clusters. Any other role gets a placeholder, which the agent completes.
 CREATE FUNCTION {schema}.have_role(role text, id oid DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   former name := (
     SELECT rolname FROM pg_authid
     WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND NOT starts_with(rolname, {schema_name})
+      AND NOT {schema}.has_remote()
   );
 BEGIN
   IF EXISTS (SELECT FROM pg_authid WHERE rolname = role::name) THEN RETURN; END IF;

@@ -182,7 +182,8 @@ BEGIN
   PERFORM FROM pg_proc
   WHERE oid = id AND {schema}.lent_path(proconfig) IS DISTINCT FROM 'search_path=' || path
     AND ({schema}.lent_path(proconfig) IS NOT NULL OR concat(proconfig) !~ '[{,"]search_path=')
-  FOR UPDATE;
+    AND pg_has_role(proowner, 'USAGE')
+  FOR UPDATE OF pg_proc;
   IF NOT FOUND THEN RETURN; END IF;
   EXECUTE format('ALTER FUNCTION %s %s', id::regprocedure, coalesce('SET search_path = ' || path, 'RESET search_path'));
 END $$;

@@ -7,7 +7,9 @@ DECLARE
   one record;
   enable text := '';
 BEGIN
-  FOR one IN SELECT evtname, evtenabled FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login' LOOP
+  FOR one IN SELECT evtname, evtenabled FROM pg_event_trigger
+    WHERE evtenabled <> 'D' AND evtevent <> 'login' AND pg_has_role(evtowner, 'USAGE')
+  LOOP
     EXECUTE format('ALTER EVENT TRIGGER %I DISABLE', one.evtname);
     enable := enable || format('ALTER EVENT TRIGGER %I ENABLE %s;', one.evtname,
       CASE one.evtenabled WHEN 'A' THEN 'ALWAYS' WHEN 'R' THEN 'REPLICA' END);
@@ -24,10 +26,12 @@ DO $$
 DECLARE one record;
 BEGIN
   FOR one IN SELECT p.oid::regprocedure AS name, proowner, rolsuper, coalesce(proacl, acldefault('f', proowner)) AS acl
-    FROM pg_proc p JOIN pg_authid r ON r.oid = proowner JOIN pg_namespace n ON n.oid = pronamespace
+    FROM pg_proc p JOIN pg_roles r ON r.oid = proowner JOIN pg_namespace n ON n.oid = pronamespace
     WHERE starts_with(nspname, {schema_name}) AND p.xmin::text = (txid_current() % 4294967296)::text
   LOOP
-    IF NOT one.rolsuper THEN RAISE 'function % does not belong to a superuser', one.name; END IF;
+    IF NOT one.rolsuper AND pg_get_userbyid(one.proowner) <> current_user THEN
+      RAISE 'function % does not belong to a superuser', one.name;
+    END IF;
     EXECUTE coalesce((SELECT string_agg(format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE;', one.name,
         CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END), '')
       FROM aclexplode(one.acl) WHERE grantee <> one.proowner), '');
