@@ -13,16 +13,22 @@ use super::sql::Session;
 const MIN_LEAD: u32 = 10_000;
 /// The most values of each counter that one statement consumes. That takes about a second.
 const MAX_STEP: u32 = 100_000;
+/// A new remote node starts at zero, and could need days. Each of its OIDs also leaves dead rows in the catalogs.
+const MAX_REMOTE_DEFICIT: Counters = Counters { xid: 100_000_000, oid: 5_000_000 };
 
 /// Consumes one OID. All catalogs share the counter, and no maintenance locks this one for long.
 const NEXT_OID: &str = "pg_catalog.pg_nextoid('pg_catalog.pg_am', 'oid', 'pg_catalog.pg_am_oid_index')";
 /// The same without `pg_nextoid`. The transaction has to be rolled back.
 const NEXT_OID_BY_WRITING: &str = "pg_catalog.lo_create(0)";
 
+fn has_nextoid(session: &Session) -> bool {
+    session.version().has(Feature::OidColumns) && !session.is_remote()
+}
+
 /// `None`: the server is a standby.
 pub async fn read(session: &Session) -> Result<Option<Counters>> {
     let context = || "could not read the next transaction ID";
-    let oid = if session.version().has(Feature::OidColumns) {
+    let oid = if has_nextoid(session) {
         NEXT_OID
     } else {
         let consume = format!(
@@ -66,6 +72,17 @@ pub fn goal(own: Counters, publisher: Counters, previous: Counters) -> Option<Co
     is_behind(own, ahead(MIN_LEAD / 2)).then(|| ahead(MIN_LEAD))
 }
 
+/// The `goal`, except that a remote node gives up on a counter that is too far behind.
+pub fn attainable(session: &Session, own: Counters, mut goal: Counters) -> Counters {
+    if session.is_remote() && goal.xid.saturating_sub(own.xid) > MAX_REMOTE_DEFICIT.xid {
+        goal.xid = own.xid;
+    }
+    if session.is_remote() && oid_deficit(own.oid, goal.oid) > MAX_REMOTE_DEFICIT.oid {
+        goal.oid = own.oid;
+    }
+    goal
+}
+
 /// Advances the counters from `own` towards `goal`, by a limited amount, and returns them. They are not flushed. The
 /// session must not be in a transaction.
 pub async fn advance(session: &Session, own: Counters, goal: Counters) -> Result<Counters> {
@@ -74,7 +91,7 @@ pub async fn advance(session: &Session, own: Counters, goal: Counters) -> Result
     let consume = format!(
         "DO $$ BEGIN PERFORM {} FROM pg_catalog.generate_series(1, {oids}); ROLLBACK; \
          WHILE pg_catalog.txid_current() < '{xid}' LOOP ROLLBACK; END LOOP; END $$",
-        if session.version().has(Feature::OidColumns) { NEXT_OID } else { NEXT_OID_BY_WRITING }
+        if has_nextoid(session) { NEXT_OID } else { NEXT_OID_BY_WRITING }
     );
     session.batch_execute(&consume).await.with_context(|| "could not advance the next transaction ID")?;
     of_primary(session).await

@@ -56,14 +56,17 @@ pub async fn consumers(session: &Session) -> Result<Vec<Consumer>> {
 
 /// The kind, database and name of all [`consumers`], [`subscriptions`] and databases except open templates, in one statement.
 pub async fn names(session: &Session) -> Result<Vec<(String, String, String)>> {
-    let sql = "SELECT $1::text, database::text, slot_name::text FROM pg_replication_slots \
+    let sql = concat!(
+        "SELECT $1::text, database::text, slot_name::text FROM pg_replication_slots \
                WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' \
                UNION ALL SELECT $2::text, datname::text, subname::text FROM pg_subscription \
                JOIN pg_database d ON d.oid = subdbid \
                WHERE subname !~ '^pgleap_' AND subslotname IS NOT NULL \
                UNION ALL SELECT $3::text, datname::text, datname::text FROM pg_database \
                WHERE oid >= 16384 AND NOT (datallowconn AND datistemplate) AND datname <> 'template0' \
-                 AND datconnlimit <> -2";
+                 AND datconnlimit <> -2 AND NOT ",
+        crate::is_providers_database!()
+    );
     let rows =
         session.fetch(sql, &[&handover::CONSUMERS, &handover::SUBSCRIPTIONS, &handover::NEW_DATABASES]).await;
     let rows = rows.with_context(|| "could not list the slots, subscriptions and databases")?;
@@ -170,8 +173,12 @@ pub async fn of_server(session: &Session) -> Result<Neighbors> {
 pub async fn of_node(node: &Node) -> Result<Neighbors> {
     let session = sql::connect_any(node).await?;
     let mut neighbors = of_server(&session).await?;
-    let sql = "SELECT datname::text FROM pg_database \
-        WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT pg_is_in_recovery() ORDER BY 1";
+    let sql = concat!(
+        "SELECT datname::text FROM pg_database \
+        WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT pg_is_in_recovery() AND NOT ",
+        crate::is_providers_database!(),
+        " ORDER BY 1"
+    );
     for row in session.query(sql, &[]).await.with_context(|| "could not list databases")? {
         neighbors.foreign_servers.extend(foreign_servers(&sql::connect(node, row.get(0)).await?).await?);
     }

@@ -24,7 +24,7 @@ const TABLES: &str = "SELECT current_database()::text, nspname::text, relname::t
 
 /// The tables, and their size in bytes.
 pub async fn list(session: &Session) -> Result<(Vec<UnloggedTable>, u64)> {
-    list_as(session, true).await
+    list_as(session, !session.is_remote()).await
 }
 
 /// Only a superuser can read the size of a table without locking it.
@@ -79,6 +79,10 @@ pub async fn read(session: &Session, table: &UnloggedTable) -> Result<Contents> 
         session.fetch_one(&session.expand(sql), &[&name]).await.with_context(context)?.get(0);
     let list = columns.iter().map(|column| ident(column)).collect::<Vec<_>>().join(", ");
     let list = if list.is_empty() { list } else { format!("({list})") };
+    if session.is_remote() {
+        // A policy would hide rows from the login, and run its author's code.
+        session.batch_execute("SET row_security = off").await.with_context(context)?;
+    }
     let lines = session.copy_out(&format!("COPY {name} {list} TO STDOUT (FORMAT csv, FORCE_QUOTE *)")).await;
     let mut lines = pin!(lines.with_context(context)?);
     let mut contents = Contents { batches: vec![RowBatch { columns, rows: Vec::new() }], digest: 0 };

@@ -18,6 +18,9 @@ const SEQUENCES: &str = "SELECT seqrelid, seqrelid::regclass::text FROM pg_seque
 pub async fn repair(session: &Session, database: &str) -> Result<Vec<String>> {
     let context = || format!("could not list the unlogged sequences in database \"{database}\"");
     let mut repaired = Vec::new();
+    if session.is_remote() {
+        return Ok(repaired);
+    }
     for row in session.query(SEQUENCES, &[]).await.with_context(context)? {
         let (oid, name): (u32, &str) = (row.get(0), row.get(1));
         let sequence = format!("unlogged sequence {name} in database \"{database}\"");

@@ -33,7 +33,11 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
         notes.push(format!("node {} is not running", view.node().name));
     }
     // The coordinators' log decides from here on, so the agent drops its own record of the fence.
-    call.records.remove(&call.token.operation)?;
+    // If it serves both clusters, the record may be that of the other primary, which still has to be opened.
+    let record = call.records.read(&call.token.operation).ok().flatten();
+    if !record.is_some_and(|record| view.side != writer && view.other().node == Some(record.node)) {
+        call.records.remove(&call.token.operation)?;
+    }
     pgleap_common::failpoint::reach("side.aborted").await.with_context(|| "could not abort the attempt")?;
     Ok(AbortReply { notes, unopened: request.unopened })
 }
@@ -42,7 +46,7 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
 /// whatever sets a fence again uses a fencing token of its own. So a fence in the file proves that no client
 /// has connected since the switchover started. The check reads the file because the server may be stopped.
 async fn check_unopened(view: &View) -> Result<()> {
-    let content = fence::hba_file(view.node()).await?.content()?;
+    let content = fence::content(view.node()).await?;
     match content {
         Content::Fenced { operation, .. } if operation == view.cluster.operation => Ok(()),
         _ => Err(StepError::new(

@@ -19,21 +19,25 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
     let session = lease::lease_any(&node).await?;
     // A server process that the pooler uses without a transaction is between two statements of a session
     // pool. Its age is the time since its last change of state. The subscriber's agent can take minutes to advance
-    // a trailing slot after a long transaction, and the fence may interrupt that.
+    // a trailing slot after a long transaction, and the fence may interrupt that. A remote node's superusers are its
+    // provider's.
     let sql = "SELECT pid, coalesce(datname::text, ''), coalesce(usename::text, ''), coalesce(application_name, ''), \
                greatest(0, extract(epoch \
                  FROM clock_timestamp() - coalesce(xact_start, state_change, backend_start)) * 1000)::bigint, \
                coalesce(state, ''), coalesce(query, ''), \
                xact_start IS NOT NULL AND clock_timestamp() - xact_start > $2::bigint * interval '1 millisecond' \
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
-               AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR EXISTS (SELECT \
+               AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR $4 AND usename = session_user OR EXISTS (SELECT \
                  FROM pg_replication_slots WHERE active_pid = pid AND starts_with(slot_name::text, 'pgleap_')))) \
+               AND NOT ($4 AND usesysid IN (SELECT oid FROM pg_roles WHERE rolsuper)) \
                AND (pid = ANY ($1::int[]) OR ($3 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \
                     AND application_name NOT IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) \
                ORDER BY coalesce(xact_start, state_change), pid";
     let after = i64::try_from(request.terminate_after_ms).unwrap_or(i64::MAX / 1000);
-    let rows =
-        session.fetch(sql, &[&request.pids, &after, &request.all_clients]).await.with_context(context)?;
+    let rows = session
+        .fetch(sql, &[&request.pids, &after, &request.all_clients, &node.is_remote()])
+        .await
+        .with_context(context)?;
     let mut blockers = Vec::new();
     for row in &rows {
         let (pid, old): (i32, bool) = (row.get(0), row.get(7));

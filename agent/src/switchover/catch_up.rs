@@ -177,7 +177,7 @@ async fn wait_for_confirmation(target: &Target, lsn: Lsn, woken: bool, limit: Wa
         // Without that, the answer takes between some milliseconds and a second.
         let nudge = last_nudge.is_none_or(|at| at.elapsed() >= NUDGE_INTERVAL);
         if nudge {
-            if nudged {
+            if nudged && !target.view.node().is_remote() {
                 // A reload wakes the apply workers too. It also wakes every other process, so it comes
                 // last.
                 let woke = target.sessions.any()?.fetch("SELECT pg_reload_conf()", &[]).await;

@@ -148,14 +148,17 @@ async fn check_no_clients(source: &Source) -> Result<()> {
     let (state, (all, ())) = try_join(fence::state_by(session), sessions).await?;
     if !state.is_fenced()
         || state.operation() != Some(source.token.operation.as_str())
-        || !source.fence.is_there()?
+        || source.fence.has_lost_file()?
     {
         return Err(StepError::new(
             Code::AttemptFenceOverwritten,
             format!("the fence of node {} changed during the switchover", source.view.node().name),
         )
         .with_detail(format!("The node is {}.", state.describe()))
-        .with_hint("Stop whatever writes the client authentication file, then retry the switchover."));
+        .with_hint(match session.is_remote() {
+            true => "Stop whatever alters the databases or their privileges, then retry the switchover.",
+            false => "Stop whatever writes the client authentication file, then retry the switchover.",
+        }));
     }
     // A superuser on the local socket, or one who connects as the node's own Patroni does, is the operator
     // or one of the operator's probes. Such a session may stay as long as it has written nothing.
@@ -169,6 +172,7 @@ async fn check_no_clients(source: &Source) -> Result<()> {
     let other_agent = |row: &fence::Activity| {
         row.application == "pgleap" && source.fence.kept().logins.contains(&row.user) && !row.has_xid
     };
+    let reader = |row: &fence::Activity| source.fence.admits_readers() && !row.has_xid;
     let idle_worker = |row: &fence::Activity| {
         !matches!(row.kind.as_str(), "client backend" | "walsender" | "parallel worker")
             && !row.has_xid
@@ -178,6 +182,7 @@ async fn check_no_clients(source: &Source) -> Result<()> {
         !row.may_stay(source.fence.kept(), &all)
             && !operator(row)
             && !other_agent(row)
+            && !reader(row)
             // It has to pass the fence, which has terminated every older session.
             && !row.is_logging_in()
             && !idle_worker(row)

@@ -13,11 +13,14 @@ use super::sessions::make_durable;
 pub(super) async fn put_ahead(target: &Target, source: Counters, limit: Wait) -> Result<Counters> {
     let own = counters::of_primary(target.sessions.any()?).await?;
     let Some(goal) = counters::goal(own, source, source) else { return Ok(own) };
+    let goal = counters::attainable(target.sessions.any()?, own, goal);
     advance(target, own, goal, limit, Code::TargetLagging).await
 }
 
 /// In the pause: consumes what the source has consumed beyond that lead. `source` is from after its fence.
 pub(super) async fn catch_up(target: &Target, source: Counters, limit: Wait) -> Result<()> {
+    let session = target.sessions.any()?;
+    let source = target.counters.map_or(source, |own| counters::attainable(session, own, source));
     if target.counters.is_some_and(|own| !counters::is_behind(own, source)) {
         return Ok(());
     }

@@ -15,8 +15,8 @@ use pgleap_system::error::Result;
 
 use crate::replication::view::missing_field;
 
-/// Reads the state of the node. A node that is stopped, or accepts no connection, is reported as not
-/// running.
+/// Reads the state of the node. A local node that is stopped, or accepts no connection, is reported as not
+/// running. Nothing is known about such a remote node, so that is an error.
 pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipReply> {
     let node = request.node.ok_or_else(|| missing_field("node"))?;
     let now_us = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
@@ -32,7 +32,8 @@ pub(crate) async fn leadership(request: LeadershipRequest) -> Result<LeadershipR
                 lease.release();
                 return Ok(reply);
             }
-            sql::connect_any(&node).await.ok()
+            let session = sql::connect_any(&node).await;
+            if node.is_remote() { Some(session?) } else { session.ok() }
         }
     };
     let Some(session) = session else {
@@ -51,6 +52,7 @@ async fn query_state(
     mut reply: LeadershipReply,
 ) -> Result<LeadershipReply> {
     let sql = "SELECT pg_is_in_recovery() AS in_recovery, \
+               (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, \
                (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                  ELSE pg_current_wal_lsn() END)::text AS lsn, \
                CASE WHEN pg_is_in_recovery() THEN (SELECT timeline_id FROM pg_control_checkpoint()) \
@@ -59,6 +61,10 @@ async fn query_state(
     let (state, row) = fence::state_with(session, sql).await.map_err(|error| {
         error.context(format!("could not check whether node {} accepts writes", node.name))
     })?;
+    if node.is_remote() {
+        // The markers have the times of this clock.
+        reply.now_us = row.get("now_us");
+    }
     reply.running = true;
     reply.in_recovery = row.get("in_recovery");
     reply.lsn = sql::lsn(&row, "lsn")?.0;

@@ -70,7 +70,7 @@ use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
-    BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply, FenceRequest, FollowReply,
+    BlockersReply, BlockersRequest, CarryReply, CarryRequest, Cluster, FenceReply, FenceRequest, FollowReply,
     FollowRequest, HandoverOptions, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply,
     SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
 };
@@ -127,8 +127,8 @@ pub async fn may_write(node: &Node, session: &pgleap_postgres::sql::Session) -> 
     Ok((!state.keeps_writes_out()).then_some(MayWrite { _held: held }))
 }
 
-/// What one operation has prepared on this host. Source and target are on different hosts, except in tests
-/// and small fleets.
+/// What one operation has prepared on this host. Source and target are on different hosts, except in tests,
+/// in small fleets and with remote nodes.
 #[derive(Default)]
 struct Operation {
     /// The newest fencing token seen. A call that waited under an older one is refused.
@@ -419,6 +419,25 @@ impl SwitchoverService {
     /// Aborts an attempt. After an error the caller has to repeat the call.
     pub async fn abort(&self, token: FencingToken, request: AbortRequest) -> Result<AbortReply> {
         self.run(token, |call| async move {
+            // A server that does not respond must not keep the other one fenced, if this agent serves both.
+            if request.cluster.as_ref().is_some_and(Cluster::has_remote) {
+                let Operation { source, target, .. } = &*call.operation;
+                let (mut source, mut target) = match request.side == request.writer {
+                    true => (Some(call.source().await?), target.clone().try_lock_owned().ok()),
+                    false => {
+                        let target = call.target().await?;
+                        (source.clone().try_lock_owned().ok(), Some(target))
+                    }
+                };
+                source.iter_mut().for_each(|source| **source = None);
+                target.iter_mut().for_each(|target| **target = None);
+                if request.side == request.writer {
+                    drop(target)
+                } else {
+                    drop(source)
+                }
+                return abort::run(&call, request).await;
+            }
             let (mut source, mut target) = (call.source().await?, call.target().await?);
             (*source, *target) = (None, None);
             abort::run(&call, request).await

@@ -126,7 +126,10 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         .with_detail("An earlier switchover attempt has not been aborted yet.")
         .with_hint("Retry the switchover after that attempt has been aborted."));
     }
-    if handover.is_none() || !schedulers::running(session).await?.is_some_and(|one| one.can_be_stopped()) {
+    if handover.is_none()
+        || view.cluster.has_remote()
+        || !schedulers::running(session).await?.is_some_and(|one| one.can_be_stopped())
+    {
         check_no_jobs(&view, session).await?;
     }
     check_none_prepared(&view, session).await?;
@@ -297,7 +300,7 @@ async fn unfenced_clients(
             ));
         }
     }
-    if fence.kept().logins.contains(&view.node().superuser) {
+    if !view.node().is_remote() && fence.kept().logins.contains(&view.node().superuser) {
         notes.push(format!(
             "the subscriptions of the other cluster connect as superuser {}, so the fence does not block \
              clients that use this role over the network; create a dedicated replication role",
@@ -395,13 +398,21 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     // Reading the schema loads the server, so clients should not wait meanwhile.
     let _ = timeout(SCHEMA_SNAPSHOT_TIMEOUT, kept).await;
     let mut lag_limit = LagLimit::new(request.max_lag_bytes, request.max_lag_ms);
+    let mut is_behind = false;
     // Twice, because the source continues while a large deficit is made up.
     for _ in 0..2 {
         let source = wait_for_lag(&mut target, &mut lag_limit, request.wait_ms).await?;
         let Some(source) = source.counters else { break };
         let limit = Wait::of(Duration::from_millis(request.wait_ms));
-        target.counters = Some(counters::put_ahead(&target, source, limit).await?);
+        let own = counters::put_ahead(&target, source, limit).await?;
+        (target.counters, is_behind) = (Some(own), pgleap_postgres::counters::is_behind(own, source));
     }
+    notes.extend(is_behind.then(|| {
+        let node = &target.view.node().name;
+        format!(
+            "transaction IDs or OIDs go backwards, because those of remote node {node} are too far behind"
+        )
+    }));
     notes.extend(target.counters.is_none().then(|| {
         format!("transaction IDs may go backwards, because the agent on host {host} is of an earlier release")
     }));

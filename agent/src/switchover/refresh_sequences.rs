@@ -22,7 +22,8 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(view: &View, database: &Database) -> Result<()> {
-    if !PgVersion(view.node().major).has(Feature::SequenceReplication)
+    if view.node().is_remote()
+        || !PgVersion(view.node().major).has(Feature::SequenceReplication)
         || view
             .other()
             .node

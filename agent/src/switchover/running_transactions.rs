@@ -13,9 +13,13 @@ use pgleap_system::error::{Result, WithContext};
 /// Longest wait for open transactions. The server writes the record even if they do not end.
 const STATEMENT_TIMEOUT_MS: u32 = 50;
 
-/// Writes the record if that is cheap (PostgreSQL 16 and later).
+fn is_cheap(node: &Node) -> bool {
+    PgVersion(node.major).has(Feature::LogStandbySnapshot) && !node.is_remote()
+}
+
+/// Writes the record if that is cheap (as superuser, from PostgreSQL 16 on).
 pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
-    if PgVersion(node.major).has(Feature::LogStandbySnapshot) {
+    if is_cheap(node) {
         let noted = session.fetch("SELECT pg_log_standby_snapshot()", &[]).await;
         noted.with_context(|| "could not log the running transactions")?;
     }
@@ -26,7 +30,7 @@ pub(super) async fn note(node: &Node, session: &Session) -> Result<()> {
 /// does that (slot.c, `ReplicationSlotReserveWal`), so this creates a temporary slot and drops it at once.
 /// The record only saves time: if there is no free slot, the switchover continues without it.
 pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
-    if PgVersion(node.major).has(Feature::LogStandbySnapshot) {
+    if is_cheap(node) {
         return note(node, session).await;
     }
     // Sends each statement separately: `statement_timeout` counts from the first statement of a message.

@@ -37,14 +37,20 @@ fn qualified_name(sequence: &SequenceState) -> String {
 }
 
 /// Lists all permanent sequences, without their positions. Leaves out those of the system and of pgleap, and
-/// includes those of extensions.
+/// includes those of extensions other than a provider's.
 async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)>> {
-    let sql = "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, s.seqstart, \
+    let sql = concat!(
+        "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, s.seqstart, \
         s.seqcycle, \
                s.seqcache FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid \
                JOIN pg_namespace n ON n.oid = c.relnamespace \
                WHERE c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
-               AND n.nspname::text <> $1 ORDER BY c.oid";
+               AND n.nspname::text <> $1 AND c.oid NOT IN (SELECT objid FROM pg_extension e \
+                 JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
+                 WHERE classid = 'pg_class'::regclass AND ",
+        pgleap_postgres::is_providers_extension!(),
+        ") ORDER BY c.oid"
+    );
     let rows = database.session.query(sql, &[&tag]).await;
     let rows = rows.with_context(|| {
         format!("could not list the sequences in database \"{}\"", database.facts.database)

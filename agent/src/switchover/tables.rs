@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use futures::future::{join, try_join_all};
 use pgleap_common::statements::ddl::LOADING_LSN;
 use pgleap_postgres::relations::is_of_pg_repack;
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::traffic::{ChangedTable, SchemaChange};
 use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -121,7 +122,10 @@ pub(super) async fn check_replicated(
         let ChangedTable { schema, name, columns } = &table;
         let found = database
             .session
-            .fetch(IS_REPLICATED, &[schema, name, columns, &view.subscription(), &LOADING_LSN])
+            .fetch(
+                &readable(&database.session, IS_REPLICATED),
+                &[schema, name, columns, &view.subscription(), &LOADING_LSN],
+            )
             .await;
         if found.with_context(|| context(database))?.is_empty() {
             Err(not_replicated(database, &table))

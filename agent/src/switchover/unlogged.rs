@@ -2,6 +2,7 @@
 //! are empty, but clients can write to them until the fence.
 
 use pgleap_postgres::hazards::UNLOGGED;
+use pgleap_postgres::unlogged::for_role;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Statement;
 
@@ -15,7 +16,8 @@ pub(super) struct Unlogged {
 
 impl Unlogged {
     pub async fn prepare(database: &Database) -> Result<Unlogged> {
-        let statement = database.session.prepare(UNLOGGED).await.with_context(|| context(database))?;
+        let sql = for_role(UNLOGGED, !database.session.is_remote());
+        let statement = database.session.prepare(&sql).await.with_context(|| context(database))?;
         let tables = database.session.query(&statement, &[]).await.with_context(|| context(database))?;
         Ok(Unlogged { statement, had_tables: !tables.is_empty() })
     }

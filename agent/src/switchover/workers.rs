@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pgleap_common::unsplit;
 use pgleap_postgres::sql::{self, Session, TERMINATE};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::processes;
@@ -55,7 +56,10 @@ pub(super) async fn end_of(
         || format!("could not terminate the workers of subscription \"{name}\" on node {}", view.node().name);
     let mut signaled = Vec::<i32>::new();
     loop {
-        let rows = session.fetch(WORKERS, &[&name, &all, &signaled]).await.with_context(context)?;
+        let rows = session
+            .fetch(&readable(session, WORKERS), &[&name, &all, &signaled])
+            .await
+            .with_context(context)?;
         let left: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
         if left.is_empty() {
             return Ok(());
@@ -92,7 +96,7 @@ pub(super) async fn last_commit(session: &Session) -> Result<Lsn> {
     let row = session
         .fetch_one(
             "SELECT (array_agg(local_lsn ORDER BY local_lsn DESC NULLS LAST))[1]::text AS lsn \
-            FROM pg_replication_origin_status",
+            FROM pg_show_replication_origin_status()",
             &[],
         )
         .await;
@@ -104,7 +108,7 @@ pub(super) async fn warm_up(session: &Session) -> Result<()> {
     let (no_pids, context) = (Vec::<i32>::new(), || "could not prepare statements");
     last_commit(session).await?;
     session.fetch(RUNNING, &[&""]).await.with_context(context)?;
-    session.fetch(WORKERS, &[&"", &false, &no_pids]).await.with_context(context)?;
+    session.fetch(&readable(session, WORKERS), &[&"", &false, &no_pids]).await.with_context(context)?;
     session.fetch(TERMINATE, &[&no_pids]).await.map(drop).with_context(context)
 }
 
@@ -112,6 +116,9 @@ pub(super) async fn warm_up(session: &Session) -> Result<()> {
 /// that opens the node wakes them all, just when clients log in. This only saves time, so it stops at the
 /// first obstacle. The server terminates a session that holds the lock for too long.
 pub(super) async fn defer_exit(session: &Session) {
+    if session.is_remote() {
+        return;
+    }
     let lock = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '500ms'; LOCK pg_subscription NOWAIT";
     if let Err(error) = session.batch_execute(lock).await {
         tracing::debug!(%error, "could not defer the exit of the apply workers until clients have logged in");
@@ -120,6 +127,9 @@ pub(super) async fn defer_exit(session: &Session) {
 
 /// Ends the transaction of [`defer_exit`].
 pub(super) async fn allow_exit(session: &Session) {
+    if session.is_remote() {
+        return;
+    }
     // A session that has ended holds nothing.
     let _ = session.batch_execute("ROLLBACK").await;
 }

@@ -82,8 +82,11 @@ pub(super) async fn signal_reload(session: &Session) -> Result<()> {
     }
 }
 
-/// Errors in the configuration files, including the rules for clients.
+/// Errors in the configuration files, including the rules for clients. The fence of a remote node needs no reload.
 pub async fn errors(session: &Session) -> Result<Vec<String>> {
+    if session.is_remote() {
+        return Ok(Vec::new());
+    }
     let sql = "SELECT sourcefile || ' line ' || sourceline || ': ' || error FROM pg_file_settings \
                WHERE error IS NOT NULL AND error <> 'setting could not be applied' ORDER BY seqno";
     let rows =
@@ -96,6 +99,9 @@ pub async fn errors(session: &Session) -> Result<Vec<String>> {
 /// Lines of the present file for which the server would refuse the whole file. A line that merely can never
 /// match (`hostssl` without SSL) also has an error. The server does parse such a line, so it has a type.
 pub(super) async fn hba_errors(session: &Session) -> Result<Vec<String>> {
+    if session.is_remote() {
+        return Ok(Vec::new());
+    }
     let rows = session
         .fetch(HBA_ERRORS, &[])
         .await

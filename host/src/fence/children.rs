@@ -69,7 +69,7 @@ pub struct Activity {
     pub application: String,
     /// The client's address; empty on the unix socket.
     pub address: String,
-    /// Whether it has no network connection.
+    /// Whether it has no network connection. On a remote node: whether it is the login's.
     pub local: bool,
     /// The leader of a parallel worker.
     pub leader: Option<i32>,
@@ -145,21 +145,38 @@ impl Activity {
 /// The type is read as bytes, because pg_partman 4 leaves that of its workers uninitialized.
 const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), \
     coalesce(datname::text, ''), \
-    coalesce(application_name, ''), client_addr IS NULL AND coalesce(client_port, -1) = -1, \
+    coalesce(application_name, ''), {is_local}, \
     @leader_pid(pg_stat_activity), \
     backend_xid IS NOT NULL, coalesce(host(client_addr), '') FROM pg_stat_activity WHERE pid IS NOT NULL";
+
+/// The provider's sessions can be neither kept out nor terminated.
+const NOT_PROVIDERS: &str = concat!(
+    " AND (usename = session_user OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper)) \
+     AND datid IN (SELECT oid FROM pg_database WHERE NOT ",
+    pgleap_postgres::is_providers_database!(),
+    ")"
+);
+
+fn activity_query(session: &Session) -> String {
+    let sql = session.expand(ACTIVITY);
+    if session.is_remote() {
+        sql.replace("{is_local}", "usename IS NOT DISTINCT FROM session_user") + NOT_PROVIDERS
+    } else {
+        sql.replace("{is_local}", "client_addr IS NULL AND coalesce(client_port, -1) = -1")
+    }
+}
 
 /// Prepares the statements of [`evict`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
     let both =
-        futures::future::try_join(session.ready(&session.expand(ACTIVITY)), session.ready(TERMINATE)).await;
+        futures::future::try_join(session.ready(&activity_query(session)), session.ready(TERMINATE)).await;
     both.map(drop).with_context(|| "could not prepare to terminate client sessions")
 }
 
-/// All processes in `pg_stat_activity`, by process id.
+/// All processes in `pg_stat_activity`, by process id. Those of a remote node's provider are left out.
 pub async fn activity(session: &Session) -> Result<BTreeMap<i32, Activity>> {
     let rows = session
-        .fetch(&session.expand(ACTIVITY), &[])
+        .fetch(&activity_query(session), &[])
         .await
         .with_context(|| "could not read pg_stat_activity")?;
     let read = |row: &tokio_postgres::Row| Activity {

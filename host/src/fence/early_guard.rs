@@ -47,7 +47,8 @@ impl Record for NewNode {
 
 /// Starts to guard a node, unless the monitor does. The caller holds the node's lock.
 pub fn start(state_dir: &Path, operation: &str, node: &Node, role: Role, logins: &[String]) -> Result<()> {
-    if records::load::<KeepTraffic>(state_dir, operation, &node.name)?.is_some() {
+    // The standbys of a remote node receive its whole fence with the WAL.
+    if node.is_remote() || records::load::<KeepTraffic>(state_dir, operation, &node.name)?.is_some() {
         return Ok(());
     }
     records::save(

@@ -32,7 +32,7 @@ impl Fence {
     pub async fn terminate_idle(&self, session: &Session, poolers: &[Vec<i32>]) -> Result<usize> {
         let mut idle = select(session, IDLE, &select(session, CANDIDATES, &poolers.concat()).await?).await?;
         let all = activity(session).await?;
-        idle.retain(|pid| all.get(pid).is_some_and(|row| !row.may_stay(&self.kept, &all)));
+        idle.retain(|pid| all.get(pid).is_some_and(|row| !row.may_stay(self.kept(), &all)));
         // A pooler that connects through another one gets invented process IDs.
         let is_chained = |pids: &Vec<i32>| !pids.is_empty() && !pids.iter().any(|pid| all.contains_key(pid));
         if idle.len() < MIN_SESSIONS || poolers.iter().any(is_chained) {
@@ -41,7 +41,7 @@ impl Fence {
         let terminate = format!("SELECT pid, pg_terminate_backend(pid) FROM ({IDLE}) AS idle");
         let (wait, mut terminated) = (Wait::quick(TIMEOUT), 0);
         for batch in idle.chunks(BATCH_SIZE) {
-            pause_window::extend(&self.node);
+            pause_window::extend(self.node());
             let exiting = select(session, &terminate, batch).await?;
             terminated += exiting.len();
             while !select(session, ALIVE, &exiting).await?.is_empty() {

@@ -10,6 +10,8 @@
 //! [`prepare`] decides beforehand what the file will contain. [`Fence::apply`] activates the file and
 //! terminates every older session. [`lift`] restores the original, byte for byte. [`rewritten`] handles a
 //! Patroni that overwrites a fence, and [`rewind`] one that has to rewind another member.
+//!
+//! A [`remote`] node has no such file. The same functions fence it by SQL.
 
 mod apply;
 pub(crate) mod children;
@@ -20,7 +22,9 @@ pub mod memberships;
 mod node_lock;
 mod own_patroni;
 pub mod pause_window;
+mod prepared;
 mod read_only;
+pub mod remote;
 pub mod rewind;
 mod rewritten;
 pub mod schedulers;
@@ -37,6 +41,7 @@ pub use apply::errors as configuration_errors;
 pub use children::{Activity, activity};
 pub use file::{Content, HbaFile};
 pub use node_lock::{exclude_migrations, exclude_switchovers, hold, hold_skip_check, hold_subscriptions};
+pub use prepared::{Fence, prepare};
 pub use read_only::Databases;
 pub use rewritten::{GuardRecord, resume};
 pub use schedulers::Scheduler;
@@ -62,6 +67,8 @@ pub struct State {
     pub scheduler: Option<Scheduler>,
     /// The second lock; `None` if no server runs, since only the server knows it.
     pub databases: Option<Databases>,
+    /// How clients get into a remote node.
+    pub breach: Option<String>,
 }
 
 impl State {
@@ -94,6 +101,10 @@ impl State {
 
     /// The state in words, for messages.
     pub fn describe(&self) -> String {
+        if let Some(breach) = &self.breach {
+            let state = if self.content == Content::Open { "open" } else { "not safely fenced" };
+            return format!("{state}: {breach}");
+        }
         let description = match (&self.content, self.loaded) {
             (Content::Open, _) => "open: its client authentication file is not pgleap's fence",
             (Content::Fenced { intact: false, .. }, _) => {
@@ -133,11 +144,16 @@ pub async fn hba_file_of(session: &Session) -> Result<HbaFile> {
     HbaFile::at(row.with_context(|| "could not read the setting hba_file")?.get(0))
 }
 
+/// Whether a fence is in place. Unlike [`state`], this needs no connection to a local node.
+pub async fn content(node: &Node) -> Result<Content> {
+    if node.is_remote() { remote::content(node).await } else { hba_file(node).await?.content() }
+}
+
 /// Reads the state of a node, running or not.
 pub async fn state(node: &Node) -> Result<State> {
     if ctl::state(node).await? == ServerState::Stopped {
         let content = HbaFile::at(&configured(node, "hba_file").await?)?.content()?;
-        return Ok(State { content, loaded: None, scheduler: None, databases: None });
+        return Ok(State { content, loaded: None, scheduler: None, databases: None, breach: None });
     }
     state_by(&sql::connect_any(node).await?).await
 }
@@ -149,6 +165,9 @@ pub async fn state_by(session: &Session) -> Result<State> {
 
 /// Also returns the named columns of a query with one row. It is one statement, because several tasks poll this.
 pub async fn state_with(session: &Session, query: &str) -> Result<(State, tokio_postgres::Row)> {
+    if session.is_remote() {
+        return remote::state_with(session, query).await;
+    }
     let sql = format!(
         "SELECT * FROM ({}) AS d, (SELECT current_setting('hba_file') AS file, ({}) AS loaded, * \
            FROM ({}) AS s, ({query}) AS more) AS server",
@@ -166,7 +185,10 @@ pub async fn state_with(session: &Session, query: &str) -> Result<(State, tokio_
     // the file there is not affected: it reloads the configuration itself and waits for that.
     let loaded = i128::from(server.get::<_, i64>("loaded")) * 1000 + 999 >= file.put_at_ns()?;
     let (scheduler, databases) = (schedulers::of_row(server), read_only::of_rows(&rows));
-    Ok((State { content, loaded: Some(loaded), scheduler, databases: Some(databases) }, server.clone()))
+    Ok((
+        State { content, loaded: Some(loaded), scheduler, databases: Some(databases), breach: None },
+        server.clone(),
+    ))
 }
 
 /// Runs once the queries that the agent needs when it applies, checks or lifts a fence.
@@ -179,9 +201,9 @@ pub async fn is_fenced(node: &Node) -> Result<bool> {
     Ok(state(node).await?.is_fenced())
 }
 
-/// A prepared fence that can be applied immediately.
+/// The [`Fence`] of a node on this host.
 #[derive(Debug, Clone)]
-pub struct Fence {
+struct LocalFence {
     node: Node,
     operation: String,
     file: HbaFile,
@@ -201,12 +223,6 @@ pub struct Applied {
     pub notes: Vec<String>,
 }
 
-/// Decides how to restrict the node's file, and changes nothing. `logins` are the roles of subscriptions,
-/// which the fence admits.
-pub async fn prepare(config: &AgentConfig, node: &Node, operation: &str, logins: &[String]) -> Result<Fence> {
-    prepare_with(config, node, operation, logins, None).await
-}
-
 /// Without `rewind`, the new fence admits the same rewind as the fence that is in place.
 async fn prepare_with(
     config: &AgentConfig,
@@ -214,7 +230,7 @@ async fn prepare_with(
     operation: &str,
     logins: &[String],
     rewind: Option<Rewind>,
-) -> Result<Fence> {
+) -> Result<LocalFence> {
     let session = match ctl::state(node).await? {
         ServerState::Stopped => None,
         ServerState::Running { .. } | ServerState::Remote => Some(sql::connect_any(node).await?),
@@ -255,7 +271,7 @@ async fn prepare_with(
         .with_context(cannot)
         .with_code(Code::CannotFence)?;
     let text = file::marked(operation, &lines);
-    Ok(Fence {
+    Ok(LocalFence {
         node: node.clone(),
         operation: operation.to_owned(),
         file,
@@ -283,15 +299,10 @@ fn confine(config: &AgentConfig, path: &Path) -> Result<()> {
     .with_hint("Add its directory to \"roots\" in agent.toml and restart the agent."))
 }
 
-impl Fence {
-    /// The clients that the fence admits.
-    pub fn kept(&self) -> &AllowedClients {
-        &self.kept
-    }
-
+impl LocalFence {
     /// Prepares the statements of [`Fence::apply`] and lists the host's processes, so that no client waits
     /// for that.
-    pub async fn ready(&mut self, session: &Session) -> Result<()> {
+    async fn ready(&mut self, session: &Session) -> Result<()> {
         if let ServerState::Running { pid } = ctl::state(&self.node).await? {
             let staying = children::staying(session, processes::children(pid)?, &self.kept).await?;
             self.bystanders = Bystanders::of(pid, &staying)?;
@@ -301,21 +312,13 @@ impl Fence {
     }
 
     /// Puts the file in place. A running server does not use it yet.
-    pub fn put(&self) -> Result<Vec<String>> {
+    fn put(&self) -> Result<Vec<String>> {
         let notes = self.file.put(&self.text, &self.made_from)?;
         rewritten::start_guard(self);
         Ok(notes)
     }
 
-    /// Activates the fence on the running server, and terminates every older session that may not stay. Can
-    /// be repeated. Only [`state`] reports whether a scheduler launches jobs in the server. After an error
-    /// the caller has to [`lift`] the fence or retry.
-    pub async fn apply(&self, session: &Session, limit: Duration) -> Result<Applied> {
-        self.apply_sparing(session, limit, &[]).await
-    }
-
-    /// As [`Fence::apply`], but these processes stay until the fence is applied again.
-    pub async fn apply_sparing(&self, session: &Session, limit: Duration, spared: &[i32]) -> Result<Applied> {
+    async fn apply(&self, session: &Session, limit: Duration, spared: &[i32]) -> Result<Applied> {
         let ServerState::Running { pid } = ctl::state(&self.node).await? else {
             return Err(StepError::new(Code::ServerDown, format!("node {} is not running", self.node.name)));
         };
@@ -329,32 +332,19 @@ impl Fence {
         Ok(Applied { terminated, notes })
     }
 
-    /// As [`Fence::apply`], but the node may be stopped. In that case it only puts the file there, and the
-    /// next start uses it.
-    pub async fn ensure(&self, limit: Duration) -> Result<Applied> {
-        match ctl::state(&self.node).await? {
-            ServerState::Stopped => Ok(Applied { terminated: 0, notes: self.put()? }),
-            ServerState::Running { .. } | ServerState::Remote => {
-                self.apply(&sql::connect_any(&self.node).await?, limit).await
-            }
-        }
-    }
-
     /// Whether the file is exactly the text of this fence, including the clients that it admits.
-    pub fn is_put(&self) -> Result<bool> {
+    fn is_put(&self) -> Result<bool> {
         self.file.holds(&self.text)
     }
 
     /// Whether an intact fence of this operation is in place.
-    pub fn is_there(&self) -> Result<bool> {
+    fn is_there(&self) -> Result<bool> {
         let content = self.file.content()?;
         Ok(content == Content::Fenced { operation: self.operation.clone(), intact: true })
     }
 
-    /// As [`lift`], with a known file and an open session. New connections are accepted afterwards, but the
-    /// server may still be reading its files.
-    pub async fn lift(&self, session: &Session) -> Result<Vec<String>> {
-        check_operation(&self.file, &self.node, &self.operation)?;
+    async fn lift(&self, session: &Session) -> Result<Vec<String>> {
+        check_operation(&self.file.content()?, &self.node, &self.operation)?;
         // Opens the databases first, because clients may write as soon as they connect.
         read_only::open(session, &self.operation).await?;
         let notes = self.file.restore()?;
@@ -369,8 +359,11 @@ impl Fence {
 ///
 /// The databases of a stopped server stay closed; see [`open_databases`].
 pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
+    if node.is_remote() {
+        return remote::lift(&sql::connect_any(node).await?, node, operation).await.map(|()| Vec::new());
+    }
     let file = hba_file(node).await?;
-    check_operation(&file, node, operation)?;
+    check_operation(&file.content()?, node, operation)?;
     if ctl::state(node).await? == ServerState::Stopped {
         return file.restore();
     }
@@ -392,14 +385,21 @@ pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
     state(node).await
 }
 
-/// Closes the databases of a running server whose file is fenced already, after its first start.
+/// Closes the databases of a running server whose file is fenced already, after its first start. A remote node need not
+/// be fenced yet.
 pub async fn close_databases(node: &Node, operation: &str) -> Result<()> {
+    if node.is_remote() {
+        return remote::close(node, operation).await;
+    }
     read_only::close(&startup::connect(node).await?, operation, &Rewind::default()).await
 }
 
 /// Opens the databases of a running node whose file lets clients in. They are still closed if the server was
 /// stopped when its fence was lifted, or if a standby was promoted before it had replayed the opening.
 pub async fn open_databases(node: &Node, operation: &str) -> Result<()> {
+    if node.is_remote() {
+        return Ok(());
+    }
     let session = startup::connect(node).await?;
     if hba_file_of(&session).await?.content()? == Content::Open {
         read_only::open(&session, operation).await?;
@@ -427,6 +427,9 @@ pub async fn open_clone(node: &Node) -> Result<Vec<String>> {
 
 /// Replaces a fence in the copy that Patroni makes at each start. A new member would take it for its own rules.
 pub async fn repair_backup(node: &Node) -> Result<()> {
+    if node.is_remote() {
+        return Ok(());
+    }
     let backup = node.local_host()?.data_dir().join("pg_hba.conf.backup");
     if !std::fs::read(&backup).is_ok_and(|text| file::is_fence(&text)) {
         return Ok(());
@@ -435,8 +438,8 @@ pub async fn repair_backup(node: &Node) -> Result<()> {
     pgleap_system::durable::rewrite(&backup, rules.as_bytes()).with_context(file::could_not("write", &backup))
 }
 
-fn check_operation(file: &HbaFile, node: &Node, operation: &str) -> Result<()> {
-    match file.content()? {
+fn check_operation(content: &Content, node: &Node, operation: &str) -> Result<()> {
+    match content {
         Content::Fenced { operation: found, .. } if found != operation => Err(StepError::new(
             Code::OtherOperationsFence,
             format!("node {} is fenced for operation {found}, not for {operation}", node.name),

@@ -29,6 +29,11 @@ pub async fn hold_skip_check(node: &Node) -> OwnedMutexGuard<()> {
     acquire(format!("skip check of {}", node.id().0)).await
 }
 
+/// A fourth lock, for creating and dropping the triggers of a remote node's fence.
+pub(super) async fn hold_triggers(node: &Node) -> OwnedMutexGuard<()> {
+    acquire(format!("triggers of {}", node.id().0)).await
+}
+
 /// For a whole switchover attempt. Waits for a migration of the node's functions that is in progress.
 pub async fn exclude_migrations(node: &Node) -> OwnedRwLockReadGuard<()> {
     migration_lock(node).read_owned().await

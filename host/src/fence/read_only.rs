@@ -113,6 +113,12 @@ impl Database {
 pub struct Databases(Vec<Database>);
 
 impl Databases {
+    /// Stands for those of a fenced remote node, which has only one lock.
+    pub(super) fn closed(operation: &str) -> Databases {
+        let settings = vec![format!("{LOCK}=on"), format!("{MARK}={operation}")];
+        Databases(vec![Database { name: String::new(), settings, exempt: Vec::new() }])
+    }
+
     /// A database that is not closed; `None` if all are closed.
     pub fn writable(&self) -> Option<&str> {
         self.0.iter().find(|database| !database.is_closed()).map(|database| database.name.as_str())

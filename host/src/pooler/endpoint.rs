@@ -35,7 +35,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// A node, as a pooler on this host reaches it.
     pub fn of(config: &AgentConfig, node: &Node) -> Endpoint {
-        let here = node.host == config.host && Path::new(&node.socket_dir).is_absolute();
+        let here = node.host == config.host && !node.is_remote() && Path::new(&node.socket_dir).is_absolute();
         let socket_dir = here.then(|| node.socket_dir.clone());
         Endpoint { host: node.address.clone(), port: node.port, socket_dir, others: Vec::new() }
     }
@@ -118,7 +118,12 @@ pub async fn route(config: &AgentConfig, node: &Node, host: &str, endpoint: bool
     } else {
         timeout(CONNECT_TIMEOUT, own_address_toward(host)).await.ok().flatten().unwrap_or_default()
     };
-    Route { host: host.to_owned(), address, same_host: node.host == config.host, endpoint }
+    Route {
+        host: host.to_owned(),
+        address,
+        same_host: node.host == config.host && !node.is_remote(),
+        endpoint,
+    }
 }
 
 /// Looks up the kernel's route. Connecting a UDP socket sends nothing.

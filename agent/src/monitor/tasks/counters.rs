@@ -57,7 +57,10 @@ impl Task for Lead {
         let Some((publisher, mut own)) = link.counters().await?.zip(counters::read(&session).await?) else {
             return Ok(());
         };
-        if let Some(goal) = counters::goal(own, publisher, previous.unwrap_or(publisher)) {
+        let goal = counters::goal(own, publisher, previous.unwrap_or(publisher));
+        if let Some(goal) = goal.map(|goal| counters::attainable(&session, own, goal))
+            && counters::is_behind(own, goal)
+        {
             let session = sql::connect_any(node).await?;
             while counters::is_behind(own, goal) && !pause_window::is_active(node) {
                 own = counters::advance(&session, own, goal).await?;

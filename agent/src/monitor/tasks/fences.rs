@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_host::fence::early_guard::{self, NewNode};
-use pgleap_host::fence::{GuardRecord, repair_backup, rewind};
+use pgleap_host::fence::{GuardRecord, remote, repair_backup, rewind};
 use pgleap_host::task::{Scope, Task, table};
 use pgleap_host::upgrade::{config_file, one_server};
 use pgleap_proto::step::KeepTraffic;
@@ -21,9 +21,16 @@ pub(in crate::monitor) fn start(host: &Scope) {
     host.spawn(&table::START_SERVERS, |scope| StartServers { scope, is_done: false });
 }
 
-/// Keeps the files right that a new member or a reboot would use.
+/// Keeps the files right that a new member or a reboot would use, or the triggers of a remote node's fence.
 async fn check_files(scope: Scope) -> Result<()> {
     let Some(KeepTraffic { node: Some(node), leader, .. }) = scope.load()? else { return Ok(()) };
+    if leader && node.is_remote() {
+        let databases = || {
+            let cluster = scope.load::<KeepTraffic>()?.and_then(|record| record.cluster).unwrap_or_default();
+            Ok(cluster.databases.into_iter().map(|one| one.database).collect())
+        };
+        return remote::readers::maintain(&node, databases).await;
+    }
     if leader {
         config_file::start_at_boot_if_open(&scope.operation, &node)?;
     }

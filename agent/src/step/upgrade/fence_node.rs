@@ -27,7 +27,9 @@ impl FenceNodeStep {
 
     async fn fence(&self, cx: &Context) -> Result<Fence> {
         let node = self.node()?;
-        cx.confine(&node.data_dir)?;
+        if !node.is_remote() {
+            cx.confine(&node.data_dir)?;
+        }
         fence::prepare(&cx.config, node, &self.0.operation, std::slice::from_ref(&self.0.login)).await
     }
 }
@@ -79,8 +81,8 @@ impl Step for FenceNodeStep {
         let node = self.node()?;
         early_guard::stop(&cx.config.state_dir, &cx.operation, node).await?;
         let _held = fence::hold(node).await;
-        // The fence disappeared with the directory.
-        if !Path::new(&node.data_dir).join("PG_VERSION").exists() {
+        // The fence disappeared with the directory. That of a remote node stays until its copies have been dropped.
+        if node.is_remote() || !Path::new(&node.data_dir).join("PG_VERSION").exists() {
             return Ok(());
         }
         let file = fence::hba_file(node).await?;

@@ -55,6 +55,9 @@ impl Background {
     /// If the publisher has logical consumers: passes its WAL position, and keeps their placeholders from retaining WAL.
     pub async fn follow_consumers(&self) -> Result<ConsumersReply> {
         let Background { view, link, .. } = self;
+        if view.cluster.has_remote() {
+            return Ok(ConsumersReply::default());
+        }
         let home =
             globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
         let publisher = match link.client().consumers(link.request(home)).await {

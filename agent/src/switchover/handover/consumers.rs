@@ -37,6 +37,11 @@ impl Participant for Consumers {
         let mut consumers = neighbors::consumers(source.session()?).await?;
         consumers.retain(|consumer| source.replicates(&consumer.database));
         let mut notes = Notes::new();
+        if source.view.cluster.has_remote() {
+            for Consumer { slot, .. } in consumers.drain(..) {
+                notes.push(leave_behind(source, &slot, super::not_with_remote(&format!("slot \"{slot}\"")))?);
+            }
+        }
         if !consumers.is_empty() {
             for (slot, error) in Round::run(source, &consumers, &source.limit()).await?.behind {
                 notes.push(leave_behind(source, &slot, error)?);

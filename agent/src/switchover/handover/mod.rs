@@ -105,6 +105,11 @@ pub(super) async fn warm_up(sessions: &Sessions) -> Result<()> {
     neighbors::names(sessions.any()?).await.map(drop)
 }
 
+/// A slot needs `pg_switch_wal()` on the target, and a subscription catalog writes on both nodes.
+fn not_with_remote(what: &str) -> StepError {
+    StepError::new(Code::HandoverFailed, format!("{what} cannot move to or from a remote node"))
+}
+
 /// Names the participant in its error, and the way around it.
 fn failed(participant: &dyn Participant, error: StepError) -> StepError {
     let (name, accept) = participant.name();

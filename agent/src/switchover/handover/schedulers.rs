@@ -29,6 +29,10 @@ impl Participant for Schedulers {
     }
 
     async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
+        // That needs ALTER SYSTEM, so the preparation refuses an enabled scheduler instead.
+        if source.view.cluster.has_remote() {
+            return Ok(Notes::new());
+        }
         handover.schedulers = current(source.session()?).await?;
         handover.schedulers.retain(|name, value| !SETTINGS.contains(&(name, value.trim())));
         if !handover.schedulers.is_empty() {
