@@ -48,6 +48,7 @@ pub fn rehearse(world: &World, node: &Node, upstream: &Node) -> Kind {
         databases: vec!["app".into(), r#"we"ird ☃"#.into()],
         libraries: String::new(),
         copy: None,
+        primary: None,
     })
 }
 

@@ -11,13 +11,13 @@ pub fn rehearsal(cluster: &ClusterSpec, facts: &Facts) -> Option<(String, Rehear
     let node = cluster.new_leader()?;
     let server = view.leader_server()?;
     let databases = server.databases.iter();
-    // A copy dumps the schema on the primary.
-    let upstream = if cluster.copy.is_some() { view.leader()? } else { view.upstream()? };
+    let (primary, upstream) = (view.leader()?.spec, view.upstream()?.spec);
     let rehearse = Rehearse {
         copy: cluster.copy.clone(),
         node: Some(cluster.new_node(node)),
         seed: Some(cluster.seed(node)),
-        upstream: Some(cluster.rehearse_old(upstream.spec)),
+        upstream: Some(cluster.rehearse_old(upstream)),
+        primary: (cluster.copy.is_some() && upstream != primary).then(|| cluster.rehearse_old(primary)),
         databases: databases.filter(|db| db.allow_connections).map(|db| db.name.clone()).collect(),
         libraries: server.settings.get("shared_preload_libraries").cloned().unwrap_or_default(),
     };

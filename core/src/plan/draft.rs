@@ -217,7 +217,7 @@ impl Draft<'_> {
         reverse_tag(self.tag)
     }
 
-    /// The node whose schema is dumped. That of a copy has to match a position on the primary.
+    /// The node whose schema is dumped. A copy prefers the primary, where it need not wait for replay.
     pub fn schema_source(&self) -> &OldNodeSpec {
         if self.cluster.copy.is_some() { self.old_leader } else { self.upstream }
     }

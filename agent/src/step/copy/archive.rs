@@ -167,6 +167,23 @@ impl<'a> Archive<'a> {
     }
 }
 
+/// Whether the login can connect to all of these databases on the old primary. Only the standby has to admit it.
+pub async fn is_admitted(
+    cx: &Context,
+    node: &Node,
+    primary: &Conninfo,
+    databases: &[impl AsRef<str> + Sync],
+) -> bool {
+    for database in databases {
+        if let Err(error) = upstream::query::<u8>(node, primary, database.as_ref(), "SELECT 1").await {
+            cx.report
+                .log("pgleap", format!("reading the schema from the standby, because {}", error.message));
+            return false;
+        }
+    }
+    true
+}
+
 /// Prepares a restored database for its rows, after the server has left binary-upgrade mode.
 pub async fn complete(cx: &Context, node: &Node, database: &str) -> Result<()> {
     let context = || format!("could not complete the schema of database \"{database}\"");

@@ -2,6 +2,7 @@
 //! subscription has run yet, so an interrupted attempt starts again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::PgVersion;
@@ -10,14 +11,17 @@ use pgleap_host::pg::marker;
 use pgleap_host::upgrade::marker::{Marker, Stage};
 use pgleap_host::upgrade::new_dir;
 use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::{identities, subscriptions};
+use pgleap_postgres::{identities, subscriptions, upstream};
+use pgleap_proto::Lsn;
+use pgleap_proto::node::Conninfo;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, DdlPolicy, LogicalCopy, Output, Subscribe};
 use pgleap_proto::traffic::{DatabaseDump, DumpRequest, SchemaReply, SchemaRequest, SourceTablespace};
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::durable;
-use pgleap_system::error::{Code, Result, WithCode, WithContext, required};
+use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext, required};
+use pgleap_system::wait::Wait;
 
 use super::archive::{self, Archive};
 use super::{Mode, Request};
@@ -29,6 +33,9 @@ use crate::replication::definitions::{self, Definitions};
 use crate::replication::globals;
 use crate::step::replicate::subscribe::SubscribeStep;
 use crate::step::{Probe, Step, verify_by_probe};
+
+/// After this time, the step starts again, and so tries the primary again.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct CopySchemaStep(pub LogicalCopy);
 
@@ -132,15 +139,30 @@ impl Request<'_> {
     /// The agent of the old primary provides the position, and confirms that no DDL has committed since.
     async fn dump(&self, name: &str, archive: &Archive<'_>, is_replicated: bool) -> Result<DatabaseDump> {
         let (source, tag) = (Source::connect(self.primary, name, &self.cx.tls).await?, &self.cluster.tag);
-        let request =
-            SchemaRequest { source: Some(source.request()), tag: tag.clone(), major: self.node.major };
+        let request = SchemaRequest {
+            source: Some(source.request()),
+            tag: tag.clone(),
+            major: self.node.major,
+            added_members: Vec::new(),
+        };
         let encoding =
             required(&self.params.options, "options")?.locale.as_ref().map(|one| one.encoding.as_str());
         let is_supplement = self.params.schema_source.is_some();
+        let standby = match (&self.params.schema_source, &self.params.schema_standby) {
+            (Some(primary), Some(standby))
+                if !archive::is_admitted(self.cx, self.node, primary, &[name]).await =>
+            {
+                Some(standby)
+            }
+            _ => None,
+        };
         schema::until_quiet(|| async {
             let wanted = DumpRequest { schema: Some(request.clone()), is_replicated, is_supplement };
             let dump = source.reply(source.client().dump_database(wanted).await)?;
-            if let Some(server) = &self.params.schema_source {
+            if let Some(standby) = standby {
+                self.until_replayed(standby, name, Lsn(required(&dump.schema, "schema")?.lsn)).await?;
+            }
+            if let Some(server) = standby.or(self.params.schema_source.as_ref()) {
                 let dumped = archive.dump(server, encoding, Some(tag)).await;
                 if is_replicated && source.reply(source.client().count_ddl(request.clone()).await)?.rows > 0 {
                     return Ok(None);
@@ -151,6 +173,26 @@ impl Request<'_> {
         })
         .await
         .with_context(|| format!("could not copy database \"{name}\""))
+    }
+
+    /// From this position until the next DDL, the standby has the primary's schema.
+    async fn until_replayed(&self, standby: &Conninfo, database: &str, position: Lsn) -> Result<()> {
+        let sql = format!("SELECT to_json(pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= '{position}')");
+        let hint = "Let the standby catch up, or admit this login in pg_hba.conf of the old primary.";
+        let (wait, place) = (Wait::of(REPLAY_TIMEOUT), upstream::place(standby));
+        loop {
+            let replayed = upstream::query::<bool>(self.node, standby, database, &sql).await;
+            if replayed.map_err(|error| error.with_code(Code::CopyInterrupted))? {
+                return Ok(());
+            }
+            let message = format!("{place} has not replayed the WAL up to {position}");
+            let error = StepError::new(Code::CopyInterrupted, message).with_hint(hint);
+            if wait.is_over() {
+                return Err(error);
+            }
+            self.cx.report.delayed(0, 0, "", error);
+            tokio::time::sleep(super::RETRY_DELAY).await;
+        }
     }
 
     async fn create_tablespace(&self, SourceTablespace { name, location }: &SourceTablespace) -> Result<()> {

@@ -45,6 +45,7 @@ use pgleap_system::error::required;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::program::Program;
 
+use crate::step::copy::archive;
 use crate::step::{Probe, Step};
 
 /// Number of attempts for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict
@@ -98,7 +99,10 @@ impl Step for RehearseStep {
 /// rehearsed, or an empty text if there is none. Does nothing if the fingerprint equals `rehearsed`.
 pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<String> {
     let node = required(&params.node, "node")?;
-    let upstream = required(&params.upstream, "upstream")?;
+    let upstream = match &params.primary {
+        Some(primary) if archive::is_admitted(cx, node, primary, &params.databases).await => primary,
+        _ => required(&params.upstream, "upstream")?,
+    };
     let mut old = inspect_old_server(node, upstream, &params.databases).await?;
     old.libraries.get_or_insert_with(|| params.libraries.clone());
     old.databases.retain(|name| params.copy.is_none() || name != "template0");

@@ -35,7 +35,9 @@ fn request(draft: &Draft<'_>) -> LogicalCopy {
         node: Some(draft.leader_node()),
         cluster: Some(draft.traffic_cluster()),
         publisher: Some(draft.publisher()),
-        schema_source: Some(draft.cluster.rehearse_old(draft.schema_source())),
+        schema_source: Some(draft.cluster.rehearse_old(draft.old_leader)),
+        schema_standby: (draft.upstream != draft.old_leader)
+            .then(|| draft.cluster.rehearse_old(draft.upstream)),
         standby: (draft.upstream != draft.old_leader)
             .then(|| Leader { node: Some(draft.upstream_node()), agent: draft.upstream.agent.clone() }),
         templates: draft
