@@ -14,7 +14,7 @@ use pgleap_system::wait::Wait;
 
 use super::{Database, refusal};
 use crate::monitor::{self, tasks::resync};
-use crate::replication::copy::schema;
+use crate::replication::copy::{extensions, schema};
 use crate::replication::globals::Problem;
 use crate::replication::link::Link;
 use crate::replication::resync::{Resync, gap, maintenance};
@@ -23,6 +23,9 @@ use crate::replication::validate::record;
 use crate::replication::validate::request::Compare;
 use crate::replication::{continuity, globals};
 use crate::switchover::{slotless_key, unmonitored_writes};
+
+/// A dump is repeated with the members that were added to extensions.
+const MAX_DUMPS: u32 = 4;
 
 fn temporary_name<'a>(database: &'a Database<'_>) -> &'a str {
     &database.slots.forward_slot
@@ -52,12 +55,13 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     let (Database { cx, view, .. }, name, schema) = (database, temporary_name(database), database.schema());
     database.protect_slots().await?;
     let link = Link::connect(view, &cx.tls).await?;
-    let request = SchemaRequest {
+    let mut request = SchemaRequest {
         source: Some(link.request(database.name())),
         tag: view.cluster.tag.clone(),
         major: view.node().major,
+        added_members: Vec::new(),
     };
-    let dump = link.reply(link.client().schema(request).await)?.into_inner();
+    let mut dump = link.reply(link.client().schema(request.clone()).await)?.into_inner();
     merge_roles(database).await?;
     labels::put(server, &epoch_key(database), &database.request.epoch.unwrap_or_default()).await?;
     labels::put(server, &slotless_key(database.slots), &true).await?;
@@ -72,6 +76,19 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     database
         .execute(server, &format!("COMMENT ON DATABASE {} IS {}", ident(name), literal(&dump.comment)))
         .await?;
+    let mut dumps = 1;
+    loop {
+        let added = extensions::added_members(view.node(), name, &dump.extensions).await?;
+        if added == request.added_members {
+            break;
+        }
+        if dumps == MAX_DUMPS {
+            return Err(refusal("the members of its extensions keep changing".to_owned()));
+        }
+        (request.added_members, dumps) = (added, dumps + 1);
+        dump = link.reply(link.client().schema(request.clone()).await)?.into_inner();
+        merge_roles(database).await?;
+    }
     schema::restore(view.node(), name, &dump.statements).await?;
     database.install(name).await?;
     database.subscribe(server, name, dump.lsn).await?;

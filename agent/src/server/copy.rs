@@ -67,12 +67,17 @@ impl CopySource for CopyService {
 
     async fn dump_database(&self, request: Request<DumpRequest>) -> Reply<DatabaseDump> {
         let (peer, request) = split(request)?;
-        let SchemaRequest { source, tag, major } = request.schema.unwrap_or_default();
+        let SchemaRequest { source, tag, major, added_members } = request.schema.unwrap_or_default();
         let (node, database) = self.offered(&peer, source)?;
         schema::dump_for_copy(
             &node,
             &database,
-            schema::Wanted { tag: &tag, major, is_supplement: request.is_supplement },
+            schema::Wanted {
+                tag: &tag,
+                major,
+                is_supplement: request.is_supplement,
+                added_members: &added_members,
+            },
             &self.host.config.state_dir,
             request.is_replicated,
         )

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 use super::peer::agent;
 use super::rows::{failed, offered_secrets};
 use super::{Host, ReplyStream};
+use crate::replication::copy::schema;
 
 pub(super) struct HandoverService {
     pub(super) host: Arc<Host>,
@@ -58,16 +59,11 @@ impl HandoverSource for HandoverService {
 
     async fn schema(&self, request: Request<SchemaRequest>) -> Result<Response<SchemaReply>, Status> {
         let peer = agent(&request, "dump a schema")?;
-        let SchemaRequest { source, tag, major } = request.into_inner();
+        let SchemaRequest { source, tag, major, added_members } = request.into_inner();
         let SourceRequest { node, database } = source.unwrap_or_default();
         let node = offered_secrets(&self.host, &peer, node.as_ref(), |offered| *offered == database)?;
-        let dumped = crate::replication::copy::schema::dump(
-            &node,
-            &database,
-            (&tag, major),
-            &self.host.config.state_dir,
-        )
-        .await;
+        let wanted = schema::Wanted { tag: &tag, major, is_supplement: false, added_members: &added_members };
+        let dumped = schema::dump(&node, &database, wanted, &self.host.config.state_dir).await;
         dumped.map(Response::new).map_err(failed)
     }
 

@@ -121,6 +121,61 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn keeps_the_extensions_of_a_new_database() -> Result<()> {
+    let mut fleet = fleet("18", &[("wave_time", "1m")]).await?;
+    copy(&fleet).await?;
+    create(&fleet, "later", "UTF8", include_str!("copy_schema_members.sql")).await?;
+    replicate(&fleet, "later").await?;
+    let queries = [
+        "SELECT extname, extversion FROM pg_extension",
+        "SELECT extname, identity FROM pg_extension e, pg_depend, pg_identify_object(classid, objid, 0) \
+         WHERE refobjid = e.oid AND deptype = 'e' AND (type <> 'type' OR name = 'urgency')",
+        "SELECT *, obj_description(queue.tableoid) FROM queue JOIN waiting USING (id)",
+        "SELECT indexdef FROM pg_indexes WHERE schemaname = 'public'",
+        "SELECT privilege_type, proacl FROM pg_proc, pg_class, aclexplode(relacl) \
+         WHERE proname = 'motto' AND relname = 'queue' AND grantee = 'pg_monitor'::regrole",
+    ];
+    require_same(&fleet, "later", &queries).await?;
+    fleet.old.primary().execute("later", "INSERT INTO idle DEFAULT VALUES").await?;
+    fleet.new_leader().until("later", "SELECT id FROM idle").await?;
+    let ran = fleet.pgleap(&["diff", "ledger"]).await?;
+    let text = ran.text();
+    ensure!(ran.code == 0 && text.contains("public.amount") && text.contains("OID"), "{text}");
+    fleet.passed();
+    Ok(())
+}
+
+/// Release 0.3 needs the login only there.
+#[tokio::test(flavor = "multi_thread")]
+async fn waits_for_the_standby_if_only_that_admits_the_rehearsal_login() -> Result<()> {
+    let mut fleet = fleet("18", &[("wave_time", "1m")]).await?;
+    let (old, standby) = (fleet.old.primary(), &fleet.old.nodes[1]);
+    old.execute("postgres", "CREATE ROLE reader LOGIN IN ROLE pg_read_all_data").await?;
+    let rules = standby.data_dir.join("pg_hba.conf");
+    let rule = format!("host all reader {} trust\n", fleet.base.network.range());
+    std::fs::write(&rules, rule + &std::fs::read_to_string(&rules)?)?;
+    standby.execute("postgres", "SELECT pg_reload_conf()").await?;
+    standby.until("postgres", "SELECT to_regrole('reader')").await?;
+    let file = fleet.write_file()?;
+    std::fs::write(&file, fleet.file.text() + "\n[cluster.old.rehearsal]\nuser = 'reader'\n")?;
+    fleet.pgleap_ok(&["fleet", "apply", &file.display().to_string()]).await?;
+    let text = fleet.check(&[]).await?.1.text();
+    ensure!(!text.contains("could not query the old server"), "{text}");
+
+    standby.execute("postgres", "SELECT pg_wal_replay_pause()").await?;
+    standby.until("postgres", "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'").await?;
+    old.execute("postgres", COLUMNS).await?;
+    fleet.pgleap_ok(&["start", "ledger", "--accept-warnings"]).await?;
+    let is_waiting = |status: &OperationStatus| format!("{status:?}").contains("has not replayed the WAL");
+    fleet.wait_for("the copy to wait for the standby", LIMIT, is_waiting).await?;
+    standby.execute("postgres", "SELECT pg_wal_replay_resume()").await?;
+    fleet.wait_done(LIMIT).await?;
+    require_same(&fleet, "postgres", &[&OF_COLUMNS[..], &["SELECT 'sold'::regtype::oid"]].concat()).await?;
+    fleet.passed();
+    Ok(())
+}
+
 /// Before 17, a new value of an enum cannot be used in the transaction that created the type.
 #[tokio::test(flavor = "multi_thread")]
 async fn keeps_the_order_of_columns_also_in_a_new_database() -> Result<()> {

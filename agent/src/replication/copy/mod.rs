@@ -3,7 +3,7 @@
 //! | runs on | file | job |
 //! | --- | --- | --- |
 //! | old primary | `conversion.rs` | finds what another encoding or locale would reject |
-//! | both | `configuration.rs`, `schema.rs` | everything but rows |
+//! | both | `configuration.rs`, `schema.rs`, `script.rs`, `extensions.rs` | everything but rows |
 //! | old node | `publisher.rs`, `snapshot.rs`, `reader.rs` | holds the snapshot of a wave, and reads from it |
 //! | new primary | `source.rs` | the calls to the old nodes' agents |
 //! | | `table.rs` | moves the rows of a table; `resync/load.rs` uses it too |
@@ -13,11 +13,13 @@
 
 pub(crate) mod configuration;
 pub(crate) mod conversion;
+pub(crate) mod extensions;
 pub(crate) mod large_objects;
 pub(crate) mod meter;
 pub(crate) mod publisher;
 pub(crate) mod reader;
 pub mod schema;
+mod script;
 pub(crate) mod snapshot;
 pub(crate) mod source;
 pub(crate) mod table;

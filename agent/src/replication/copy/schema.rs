@@ -13,7 +13,7 @@ use pgleap_proto::traffic::{DatabaseDump, SchemaReply};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 
-use super::publisher;
+use super::{extensions, publisher, script};
 use crate::replication::{definitions, globals};
 
 /// How long to wait for a dump during which no DDL commits.
@@ -56,26 +56,27 @@ pub struct Wanted<'a> {
     pub major: u32,
     /// The subscriber's agent runs `pg_dump`, and needs only what that omits.
     pub is_supplement: bool,
+    /// The members of extensions that their scripts do not create on the subscriber.
+    pub added_members: &'a [String],
 }
 
 fn refusal(message: String) -> StepError {
     StepError::new(Code::DatabaseNotChanged, message)
 }
 
-/// Dumps a new database that has pgleap's schema `tag` and a slot, for a subscriber of version `major`.
+/// Dumps a new database that has pgleap's schema and a slot.
 pub async fn dump(
     node: &Node,
     database: &str,
-    (tag, major): (&str, u32),
+    wanted @ Wanted { tag, .. }: Wanted<'_>,
     state_dir: &Path,
 ) -> Result<SchemaReply> {
     let context = || format!("could not dump the schema of database \"{database}\" on node {}", node.name);
     let (session, schema) = (publisher::connect(node, database, tag).await?, ident(tag));
-    let wanted = Wanted { tag, major, is_supplement: false };
     let reply = without_ddl(&session, tag, || attempt(node, &session, (database, wanted), state_dir))
         .await
         .with_context(context)?;
-    if reply.statements.len() + reply.outlines.len() > MAX_BYTES {
+    if reply.statements.len() + reply.outlines.len() + reply.extensions.len() > MAX_BYTES {
         return Err(refusal(format!("its definitions exceed {} MB", MAX_BYTES >> 20)).context(context()));
     }
     let views = format!(
@@ -207,17 +208,20 @@ async fn describe(
     let context = || "could not read the catalogs";
     let locale = session.query_one(LOCALE, &[&wanted.major.cast_signed()]).await.with_context(context)?;
     let others: String = session.query_one(OTHER_OPTIONS, &[]).await.with_context(context)?.get(0);
-    let statements = if wanted.is_supplement {
-        String::new()
+    let (statements, extensions) = if wanted.is_supplement {
+        (String::new(), String::new())
     } else {
-        let script = pg_dump(node, (database, session.client_encoding()), wanted, state_dir).await?;
-        adapt(session, session.charset().decode(&portable(&script)), wanted.major).await?
+        let list = extensions::list(session).await?;
+        let script =
+            script::dump((node, session), (database, wanted), &extensions::parse(&list)?, state_dir).await?;
+        (adapt(session, script, wanted.major).await?, list)
     };
     let supplement = session.query_one(include_str!("supplement.sql"), &[&wanted.is_supplement]).await;
     Ok(SchemaReply {
         statements: statements + supplement.with_context(context)?.get::<_, &str>(0),
         options: format!("{} {others}", locale.get::<_, &str>("options")),
         options_without_locale: others,
+        extensions,
         ..SchemaReply::default()
     })
 }
@@ -242,50 +246,6 @@ async fn adapt(session: &Session, mut statements: String, major: u32) -> Result<
         statements += include_str!("revoke_maintain.sql");
     }
     Ok(statements)
-}
-
-/// Everything except subscriptions, which a switchover hands over, and pgleap's objects.
-async fn pg_dump(
-    node: &Node,
-    (database, encoding): (&str, &str),
-    Wanted { tag, major, .. }: Wanted<'_>,
-    state_dir: &Path,
-) -> Result<Vec<u8>> {
-    let context = || format!("could not write a temporary file in \"{}\"", state_dir.display());
-    let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
-    let files = [file()?, file()?, file()?];
-    let [archive, list, script] = files.each_ref().map(|file| file.path().display().to_string());
-    let pg_restore = || pgleap_postgres::remote::client_program(node, "pg_restore");
-    pgleap_postgres::remote::pg_dump(node, database)
-        .args([
-            "--schema-only",
-            "--encoding",
-            encoding,
-            "--no-sync",
-            "--lock-wait-timeout=10s",
-            "-f",
-            &archive,
-        ])
-        .run()
-        .await?;
-    let entries = pg_restore().args(["--list", &archive]).run().await?.stdout;
-    let wanted: String = entries.split_inclusive('\n').filter(|entry| !entry.contains(tag)).collect();
-    std::fs::write(&list, wanted).with_context(context)?;
-    let for_subscriber =
-        (!PgVersion(major).has(Feature::TableAccessMethods)).then_some("--no-table-access-method");
-    // Before 11.6, `-f -` names a file rather than the standard output.
-    pg_restore().args(for_subscriber).args(["--use-list", &list, "-f", &script, &archive]).run().await?;
-    tokio::fs::read(&script).await.with_context(|| "could not read the output of pg_restore")
-}
-
-/// Removes the commands for psql, and a setting that older versions lack. Only the header is free of users' text.
-fn portable(script: &[u8]) -> Vec<u8> {
-    let lines = Vec::from_iter(script.split_inclusive(|byte| *byte == b'\n'));
-    let (header, body) =
-        lines.split_at(lines.iter().position(|line| line.starts_with(b"SET client_encoding")).unwrap_or(0));
-    let key = header.iter().find_map(|line| line.strip_prefix(b"\\restrict "));
-    let kept = body.iter().filter(|line| key.is_none() || line.strip_prefix(b"\\unrestrict ") != key);
-    kept.copied().flatten().copied().collect()
 }
 
 /// A dump describes schema `public` relative to the defaults of its version, which changed in 15.
