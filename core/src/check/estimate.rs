@@ -83,8 +83,17 @@ impl Estimate {
         let validation_rate = VALIDATION_RATE * u64::from(options.validate.parallel);
         let validation =
             pass(validation_rate) * f64::from(options.validate.sample_percent.unwrap_or(100)) / 100.0;
+        let copying =
+            LogicalCopy::of(view).map_or_else(String::new, |LogicalCopy { total, rate, seconds, .. }| {
+                format!(
+                    "{}/s for copying {} of tables ({} min), ",
+                    bytes(rate),
+                    bytes(total),
+                    seconds.div_ceil(60)
+                )
+            });
         let assumptions = format!(
-            "{}/s for a clone, {}/s for replaying or decoding WAL, {ONE_WORKER_ROWS} rows a second for an apply worker, \
+            "{copying}{}/s for a clone, {}/s for replaying or decoding WAL, {ONE_WORKER_ROWS} rows a second for an apply worker, \
              {}/s for the validation, and the time without replication, which includes no reindexing",
             bytes(clone_rate),
             bytes(WAL_RATE),

@@ -101,12 +101,23 @@ pub(super) async fn fill(
     neighbors::foreign_servers(&session).await
 }
 
+const ROW_SECURITY: &str = "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_catalog.pg_class \
+    WHERE relkind = 'r' AND relpersistence = 'p' AND relrowsecurity ORDER BY 1";
+const ROW_SECURITY_LOGINS: &str =
+    "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolreplication AND NOT (rolsuper OR rolbypassrls)";
+
 /// Adds what `check` needs to know before an operation.
 async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
     facts.extensions = extensions(session).await?;
     (facts.no_replica_identity, facts.cures) = with_fixes(session, NO_REPLICA_IDENTITY).await?;
     facts.unlogged_references = names(session, UNLOGGED_REFERENCES).await?;
     facts.forced_row_security = names(session, FORCED_ROW_SECURITY).await?;
+    facts.row_security = names(session, ROW_SECURITY).await?;
+    if !facts.row_security.is_empty() {
+        let logins =
+            session.query(ROW_SECURITY_LOGINS, &[]).await.with_context(|| "could not list the roles")?;
+        facts.row_security_logins = logins.iter().map(|row| row.get(0)).collect();
+    }
     facts.unqualified_functions = names(session, UNQUALIFIED_FUNCTIONS).await?;
     facts.generated_identity = names(session, GENERATED_IDENTITY).await?;
     facts.refused_columns = names(session, REFUSED_COLUMNS).await?;

@@ -1,4 +1,4 @@
-//! The time, disk space and WAL that a logical copy needs.
+//! The WAL that a logical copy retains. The check "forecast" names the time.
 
 use super::{Check, Method, Problem, Verdict, View, bytes, number};
 use crate::check::estimate::LogicalCopy;
@@ -6,7 +6,7 @@ use crate::check::estimate::LogicalCopy;
 pub(super) const CHECK: Check = Check {
     name: "copy-forecast",
     methods: &[Method::Copy],
-    verifies: "The old primary can retain the WAL of the longest wave of a logical copy. It also forecasts time and disk space.",
+    verifies: "The old primary can retain the WAL of the longest wave of a logical copy.",
     why: "Replication pauses during each wave. If the slots then lose their WAL, the copy has to start again.",
     hint: "Free disk space, raise max_slot_wal_keep_size, max_rate or jobs, or lower wave_time.",
     run,
@@ -14,22 +14,10 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let (primary, server) = (view.leader()?.facts?, view.leader_server()?);
-    let LogicalCopy { total, rate, seconds, longest_wave } = LogicalCopy::of(view)?;
+    let LogicalCopy { longest_wave, .. } = LogicalCopy::of(view)?;
     let wal = server.write_rate.as_ref()?.wal_bytes_per_second.saturating_mul(longest_wave);
     let subject = &format!("cluster {}", view.cluster.name);
-    let message = format!(
-        "copying {} at {}/s takes about {} min and {} on each new host; at the present write rate, the old primary retains up to {} of WAL",
-        bytes(total),
-        bytes(rate),
-        seconds.div_ceil(60),
-        bytes(server.size_bytes),
-        bytes(wal)
-    );
-    let mut problems = vec![Problem::note(
-        subject,
-        message,
-        "The rate is an assumption, and bloat is not copied. \"pgleap rehearse\" measures the time.",
-    )];
+    let mut problems = Vec::new();
     let kept = number(server, "max_slot_wal_keep_size")
         .and_then(|megabytes| u64::try_from(megabytes).ok())
         .map(|megabytes| megabytes << 20);
@@ -67,7 +55,8 @@ mod tests {
             ..CopyFacts::default()
         }];
         case.server(0).write_rate.get_or_insert_default().wal_bytes_per_second = 1 << 20;
-        case.expect("copy-forecast", Note, "about 100 min");
+        case.expect_none("copy-forecast");
+        case.expect("forecast", Note, "1.0 MB/s for copying 5.9 GB of tables (100 min)");
         case.set(0, "max_slot_wal_keep_size", "2047");
         assert!(
             case.findings("copy-forecast")

@@ -1,19 +1,42 @@
-//! Row-level security that also applies to the owner of a table.
+//! Row-level security that also applies to the owner of a table, or to a replication login.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::ident;
 
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, databases, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "row-security",
     methods: Method::ALL,
-    verifies: "No table forces row-level security on its owner, if the new version is 16 or later.",
+    verifies: "No table forces row-level security on its owner, if the new version is 16 or later. It also names the tables whose resynchronization needs BYPASSRLS.",
     why: "Since PostgreSQL 16, a subscription writes to a table as its owner, and fails permanently if FORCE ROW LEVEL SECURITY applies to that owner.",
     hint: "Until the upgrade is finished, use NO FORCE ROW LEVEL SECURITY, or give the owner BYPASSRLS.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
+    let mut problems = forced_on_owners(view)?;
+    let logins = [&view.cluster.old.replication.user, &view.cluster.new.replication.user];
+    for database in databases(view).into_iter().flatten() {
+        for login in database.row_security_logins.iter().filter(|login| logins.contains(login)) {
+            // Not a warning, because most operations never resynchronize these tables.
+            problems.push(Problem::note(
+                format!("database \"{}\"", database.name),
+                format!(
+                    "role \"{login}\" needs BYPASSRLS to resynchronize these tables: {}",
+                    few(&database.row_security)
+                ),
+                format!(
+                    "Run ALTER ROLE {} BYPASSRLS, now or when a resynchronization asks for it.",
+                    ident(login)
+                ),
+            ));
+        }
+    }
+    Some(problems)
+}
+
+fn forced_on_owners(view: &View<'_>) -> Verdict {
     if !PgVersion(view.cluster.new.version).has(Feature::ApplyAsOwner) {
         return Some(Vec::new());
     }
@@ -33,7 +56,17 @@ fn run(view: &View<'_>) -> Verdict {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::Error;
+    use pgleap_proto::fleet::finding::Severity::{Error, Note};
+
+    #[test]
+    fn only_the_replication_login_needs_bypassrls() {
+        let mut case = healthy();
+        case.database("app").row_security.push("public.tenants".into());
+        case.database("app").row_security_logins.push("backup".into());
+        case.expect_none("row-security");
+        case.database("app").row_security_logins.push("replicator".into());
+        case.expect("row-security", Note, "BYPASSRLS to resynchronize these tables: public.tenants");
+    }
 
     #[test]
     fn tables_are_named_with_their_owner() {
