@@ -7,9 +7,11 @@ use pgleap_proto::traffic::{LargeObject, LargeObjectPart};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::Deserialize;
+use sha2::{Digest, Sha256};
 use tokio_postgres::Row;
 
 use super::catalog_writes;
+use super::encoding::Charset;
 use super::sql::{Session, ident, literal};
 
 /// The object `m` and its comment `d`.
@@ -30,10 +32,8 @@ macro_rules! version {
 const DESCRIBE: &str = concat!(
     "SELECT m.oid, ",
     version!(),
-    ", sha256(convert_to(attributes, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' \
-         ELSE 'UTF8' END::name) || coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' \
-       ORDER BY pageno) \
-         FROM pg_largeobject WHERE loid = m.oid), '')), attributes",
+    ", coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' ORDER BY pageno) \
+         FROM pg_largeobject WHERE loid = m.oid), ''), attributes",
     objects!(),
     ", LATERAL (SELECT jsonb_build_object('owner', pg_get_userbyid(lomowner), 'comment', description, 'grants', ARRAY( \
          SELECT jsonb_build_array(rolname, privilege_type, bool_or(is_grantable)) \
@@ -79,10 +79,17 @@ pub async fn describe(session: &Session, oids: &[u32]) -> Result<Vec<LargeObject
     let object = |row: &Row| LargeObject {
         oid: row.get(0),
         version: row.get(1),
-        digest: row.get(2),
+        digest: digest(row.get(3), row.get(2)),
         attributes: row.get(3),
     };
     Ok(rows.iter().map(object).collect())
+}
+
+/// The attributes count in UTF-8, because the clusters' encodings may differ. A byte without a character counts as
+/// itself; the server would refuse to convert it.
+fn digest(attributes: &str, pages: &[u8]) -> Vec<u8> {
+    let attributes = Charset::default().encode(attributes).unwrap_or_else(|_| attributes.into());
+    Sha256::new().chain_update(attributes).chain_update(pages).finalize().to_vec()
 }
 
 /// The next megabyte of an object.

@@ -54,16 +54,24 @@ pub struct Wire {
 
 impl Wire {
     /// Sends the commands, of which the last starts to stream. [`Wire::receive`] returns their errors.
-    pub async fn stream_changes(node: &Node, database: &str, commands: &[&str]) -> Result<Wire> {
+    pub async fn stream_changes(
+        node: &Node,
+        database: &str,
+        encoding: &str,
+        commands: &[&str],
+    ) -> Result<Wire> {
         // A frozen agent must not retain WAL.
         let settings = [
             ("replication", "database"),
             ("application_name", "pgleap_prefetch"),
             ("wal_sender_timeout", "60s"),
         ];
-        let any_bytes = "SELECT set_config('client_encoding', 'SQL_ASCII', false) \
-            WHERE getdatabaseencoding() = 'SQL_ASCII'";
-        Wire::start(node, database, &settings, &[&[any_bytes], commands].concat()).await
+        let set_encoding = format!(
+            "SELECT set_config('client_encoding', \
+               CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE {} END, false)",
+            crate::sql::literal(encoding)
+        );
+        Wire::start(node, database, &settings, &[&[set_encoding.as_str()], commands].concat()).await
     }
 
     /// Connects with these settings, and sends the commands.

@@ -1,8 +1,10 @@
 //! An agent's sessions read and write any text that a database can store.
 
+use pgleap_postgres::large_objects;
 use pgleap_postgres::sql::{self, ident, literal};
 use pgleap_postgres::wire::Wire;
 use pgleap_proto::traffic::Side;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::pair::{Pair, server};
@@ -56,6 +58,18 @@ fn every_text_comes_back_unchanged() {
                 Wire::start(&server.node, name, &[], &[&equal]).await.unwrap().row().await.unwrap(),
                 ["t"]
             );
+
+            let create = format!("SELECT lo_from_bytea(1, 'x'); COMMENT ON LARGE OBJECT 1 IS E'{bytes}'");
+            session.batch_execute(&create).await.unwrap();
+            let object = large_objects::describe(&session, &[1]).await.unwrap().remove(0);
+            assert!(object.attributes.contains(text), "{name}");
+            // Earlier releases compute the digest on the server.
+            let digest = "SELECT sha256(convert_to($1, $2) || int4send(0) || sha256('x'))";
+            let encoding = if name == "sql_ascii" { name } else { "utf8" };
+            match session.query_one(digest, &[&object.attributes, &encoding]).await {
+                Ok(row) => assert_eq!(object.digest, row.get::<_, &[u8]>(0), "{name}"),
+                Err(error) => assert_eq!(error.code(), Some(&SqlState::UNTRANSLATABLE_CHARACTER)),
+            }
 
             let is_possible = matches!(name, "utf8" | "sql_ascii");
             assert_eq!(session.batch_execute("SELECT '🐘'").await.is_ok(), is_possible);

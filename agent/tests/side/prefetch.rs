@@ -109,6 +109,31 @@ fn worker_finds_the_pages_of_every_kind_of_index() {
     });
 }
 
+#[test]
+fn key_with_an_unmapped_byte_is_looked_up() {
+    scenario("prefetch::key_with_an_unmapped_byte_is_looked_up", async || {
+        let (old, new) = (server("old", 15), server("new", 18));
+        for server in [&old, &new] {
+            server.sql("postgres", "CREATE DATABASE legacy TEMPLATE template0 ENCODING WIN1252 LOCALE 'C'");
+        }
+        let schema = r"CREATE TABLE t (name text PRIMARY KEY, n int); INSERT INTO t VALUES (E'\200\201')";
+        let pair = Pair::over(old, new, &["legacy"], schema).await;
+        pair.old.sql("legacy", "INSERT INTO t VALUES ('first', 1)");
+        pair.new.until("legacy", "SELECT count(n) = 1 FROM t");
+        let session = sql::connect(&pair.new.node, "legacy").await.unwrap();
+        session.batch_execute(&set_subscription(TAG, false)).await.unwrap();
+        pair.new.until("legacy", "SELECT count(pid) = 0 FROM pg_stat_subscription");
+        pair.old.sql("legacy", "DELETE FROM t WHERE n IS NULL");
+        let task = start(&pair, Side::New);
+        eventually("the row is found", async || {
+            assert!(!task.is_finished());
+            pair.new.sql("legacy", "SELECT pg_stat_get_tuples_returned('t_pkey'::regclass) > 0") == "t\n"
+        })
+        .await;
+        task.abort();
+    });
+}
+
 /// In a lookup, this takes advisory lock `n`, or lock 9 as a superuser, and then refuses to end.
 const HOSTILE: &str = "GRANT CREATE ON SCHEMA public TO client; SET ROLE client;
     CREATE FUNCTION hostile(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN

@@ -2,7 +2,7 @@
 //!
 //! The server refuses to send text that it cannot convert to UTF-8, and passes on the bytes of other databases
 //! unchecked. So an agent's sessions use the database's own encoding, and convert here. A byte that is no part of a
-//! Unicode character becomes a private-use character, its *escape*, and the same byte again on its way back.
+//! Unicode character becomes a private-use character, its *escape*, which is sent to a server as that byte.
 
 mod messages;
 pub(crate) mod stream;

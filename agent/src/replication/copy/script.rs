@@ -86,10 +86,12 @@ async fn write_archive(
     mode: Mode,
     file: &str,
 ) -> Result<Vec<Entry>> {
-    let dump = remote::pg_dump(node, database).args((mode == Mode::BinaryUpgrade).then_some("--binary-upgrade"));
+    let dump =
+        remote::pg_dump(node, database).args((mode == Mode::BinaryUpgrade).then_some("--binary-upgrade"));
     let dump = dump.args(["--schema-only", "--encoding", encoding, "--no-sync", "--lock-wait-timeout=10s"]);
     dump.args(["-f", file]).run().await?;
-    let list = remote::client_program(node, "pg_restore").args(["--list", "--verbose", file]).run().await?.stdout;
+    let list =
+        remote::client_program(node, "pg_restore").args(["--list", "--verbose", file]).run().await?.stdout;
     let mut entries = Vec::<Entry>::new();
     for (number, rest) in list.lines().filter_map(|line| line.split_once(';')) {
         if number.parse::<u32>().is_ok() {

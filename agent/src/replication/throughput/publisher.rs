@@ -96,8 +96,9 @@ pub(crate) async fn changes<E>(
         ident(&copy),
         Lsn(*from_lsn)
     );
+    let encoding = if request.encoding.is_empty() { "UTF8" } else { &request.encoding };
     let mut walsender =
-        Wire::stream_changes(node, database, &[&create, &start]).await.with_context(context)?;
+        Wire::stream_changes(node, database, encoding, &[&create, &start]).await.with_context(context)?;
     let messages = walsender.receive().await.with_context(context)?;
     drop(held);
     // The loop notices a receiver that is gone.

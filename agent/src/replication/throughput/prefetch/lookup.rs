@@ -64,7 +64,7 @@ impl Lookup {
     }
 
     /// One element of a batch. `key` is the row that identifies the existing one.
-    pub fn change(&self, key: Option<&[Cell<'_>]>, new: Option<&[Cell<'_>]>) -> Value {
+    pub fn change(&self, key: Option<&[Cell<'_>]>, new: Option<&[Cell<'_>]>, charset: &Charset) -> Value {
         let mut fields = Map::from_iter([("is_new".to_owned(), new.is_some().into())]);
         for (at, column) in self.columns.iter().enumerate() {
             let Some(Column { attnum, is_key, is_indexed, is_toastable }) = column else { continue };
@@ -73,7 +73,7 @@ impl Lookup {
                     && *is_wanted
                     && text.len() <= MAX_VALUE_BYTES
                 {
-                    fields.insert(format!("{prefix}{attnum}"), Charset::default().decode(text).into());
+                    fields.insert(format!("{prefix}{attnum}"), charset.decode(text).into());
                 }
             }
             if *is_toastable && key.is_some() && new.and_then(|row| row.get(at)) != Some(&Cell::Unchanged) {

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{try_join_all, try_join3};
 use pgleap_common::unsplit;
-use pgleap_postgres::encoding::Charset;
 use pgleap_postgres::pgoutput::{self, Message, Relation};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::Lsn;
@@ -154,11 +153,14 @@ impl Prefetch<'_> {
         };
         let (node, publication) =
             (replication.params.publisher_node.clone(), replication.params.subscription.clone());
+        let charset = tables.connection.session.charset();
         let request = ChangesRequest {
             node,
             database,
             slot,
             publication,
+            // As for the apply worker, so that no conversion fails here alone.
+            encoding: tables.connection.session.client_encoding().to_owned(),
             from_lsn: self.until_applied(Lsn::INVALID).await?.0,
         };
         let mut received =
@@ -178,9 +180,7 @@ impl Prefetch<'_> {
                 return replication.reply(next).map(drop);
             };
             for message in &next.messages {
-                match pgoutput::parse(message, &Charset::default())
-                    .with_context(|| "could not parse a change")?
-                {
+                match pgoutput::parse(message, &charset).with_context(|| "could not parse a change")? {
                     Message::Begin(lsn) => commit = lsn,
                     Message::Relation(relation) => {
                         drop(tables.known.insert(relation.oid, (relation, None, Instant::now())))
@@ -188,7 +188,7 @@ impl Prefetch<'_> {
                     Message::Change { relation, is_insert, old, new } if !self.is_applied(commit) => {
                         let Some(lookup) = tables.lookup(relation).await? else { continue };
                         let key = old.as_deref().or(new.as_deref()).filter(|_| !is_insert);
-                        window.add(lookup.change(key, new.as_deref()), lookup, commit);
+                        window.add(lookup.change(key, new.as_deref(), &charset), lookup, commit);
                         if window.collected >= distance / 2 {
                             self.queue(&mut window, distance, sender).await?;
                         }
