@@ -11,12 +11,15 @@ use serde::Deserialize;
 use crate::replication::globals;
 
 /// In another version, a missing member may be one of the script. Tables are needed in any case, for their rows.
+/// Major versions differ in which names they quote or qualify, such as `json`.
 const MISSING: &str = "SELECT id \
     FROM jsonb_to_recordset($1::text::jsonb) AS theirs(name name, version text, members jsonb) \
       JOIN pg_extension ON extname = name, \
       jsonb_to_recordset(members) AS member(id text, type text, identity text, is_later boolean) \
-    WHERE (extversion = version OR is_later OR type IN ('table', 'sequence')) AND (type, identity) NOT IN ( \
-      SELECT own.type, own.identity FROM pg_depend, pg_identify_object(classid, objid, 0) AS own WHERE deptype = 'e') \
+    WHERE (extversion = version OR is_later OR type IN ('table', 'sequence')) \
+      AND (type, regexp_replace(identity, '\"|pg_catalog[.]', '', 'g')) NOT IN ( \
+        SELECT own.type, regexp_replace(own.identity, '\"|pg_catalog[.]', '', 'g') \
+        FROM pg_depend, pg_identify_object(classid, objid, 0) AS own WHERE deptype = 'e') \
     ORDER BY 1";
 
 #[derive(Deserialize)]
