@@ -129,7 +129,8 @@ async fn keeps_the_extensions_of_a_new_database() -> Result<()> {
     replicate(&fleet, "later").await?;
     let queries = [
         "SELECT extname, extversion FROM pg_extension",
-        "SELECT extname, identity FROM pg_extension e, pg_depend, pg_identify_object(classid, objid, 0) \
+        "SELECT extname, replace(identity, 'pg_catalog.', '') \
+         FROM pg_extension e, pg_depend, pg_identify_object(classid, objid, 0) \
          WHERE refobjid = e.oid AND deptype = 'e' AND (type <> 'type' OR name = 'urgency')",
         "SELECT *, obj_description(queue.tableoid) FROM queue JOIN waiting USING (id)",
         "SELECT indexdef FROM pg_indexes WHERE schemaname = 'public'",
