@@ -23,14 +23,13 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const PUBLICATIONS: &str = "SELECT string_agg(quote_ident(pubname), ',') FROM pg_publication \
     WHERE pubname !~ '^pgleap_[0-9a-f]{6}'";
 
-/// The operation's table of statements. Only a superuser can create an event trigger.
-const DDL_TABLE: &str = "SELECT pronamespace::regnamespace || '.ddl' FROM pg_event_trigger \
-    JOIN pg_proc p ON p.oid = evtfoid WHERE evtname ~ '^!pgleap_' LIMIT 1";
-
-/// The slot may then have changes that only a former publication covers.
-const LOST_PUBLICATION: &str = "SELECT FROM {ddl}, pg_replication_slots \
-    WHERE slot_name::text = $1 AND outcome IS NULL AND (facts ->> 'lsn')::pg_lsn >= restart_lsn \
-      AND (tag = 'DROP PUBLICATION' OR tag = 'ALTER PUBLICATION' AND statement ~* 'RENAME') LIMIT 1";
+/// Counts the users' publications, and before and after that the index entries that the session has read. The entry of a
+/// dropped or renamed publication stays for as long as a slot can decode changes from its time.
+const NAMES: &str = "SELECT pg_stat_get_xact_tuples_returned(index), \
+      (SELECT count(*) FROM pg_publication WHERE pubname < 'pgleap_0') \
+        + (SELECT count(*) FROM pg_publication WHERE pubname >= 'pgleap_g'), \
+      pg_stat_get_xact_tuples_returned(index) \
+    FROM CAST('pg_publication_pubname_index' AS regclass) AS index";
 
 /// Relation has the table's OID and schema, and a change of a row has that OID. Message has a flag, a position and the
 /// prefix. Begin, Commit, Origin and Type are no changes.
@@ -56,66 +55,75 @@ const IN_TEST_DECODING: &str = r"SELECT EXISTS (SELECT
 pub struct Probe {
     session: Session,
     slot: String,
-    has_publications: bool,
+    plugin: String,
 }
 
 impl Probe {
     /// Each statement of the probe ends within `timeout`. Its copy disappears with it.
     pub async fn open(node: &Node, consumer: &Consumer, timeout: Duration) -> Result<Probe> {
         let (session, slot) = (sql::connect(node, &consumer.database).await?, consumer.slot.clone());
-        // No value fails to convert to SQL_ASCII.
+        if consumer.two_phase {
+            let detail = "It decodes prepared transactions, and a copy would not show ROLLBACK PREPARED.";
+            return Err(StepError::new(Code::HandoverFailed, context(&slot)).with_detail(detail));
+        }
+        // No value fails to convert to SQL_ASCII. `NAMES` needs plain index scans, and their statistics.
         let settings = format!(
-            "SET client_encoding = SQL_ASCII; SET statement_timeout = {}",
+            "SET client_encoding = SQL_ASCII; SET statement_timeout = {}; SET track_counts = on; SET jit = off; \
+             SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_indexscan = on",
             timeout.as_millis().max(1)
         );
         session.batch_execute(&settings).await.with_context(|| context(&slot))?;
-        let found = session.query_one(&format!("SELECT ({PUBLICATIONS}) IS NOT NULL"), &[]).await;
-        let mut has_publications =
-            found.with_context(|| context(&slot))?.get(0) && consumer.plugin == "pgoutput";
-        if let Some(table) = session.query_opt(DDL_TABLE, &[]).await.with_context(|| context(&slot))? {
-            let sql = LOST_PUBLICATION.replace("{ddl}", table.get(0));
-            has_publications &= session.execute(&sql, &[&slot]).await.with_context(|| context(&slot))? == 0;
+        Ok(Probe { session, slot, plugin: consumer.plugin.clone() })
+    }
+
+    /// Whether there are publications, and none has been dropped or renamed since the position of any slot. Other
+    /// changes do not matter, because `pgoutput` applies each publication as it was at the time of a row's change.
+    async fn knows_publications(&self) -> Result<bool> {
+        // The first scan hides the entries that no slot or transaction needs any more.
+        for _ in 0..2 {
+            let row = self.session.query_one(NAMES, &[]).await.with_context(|| context(&self.slot))?;
+            let [before, visible, after]: [i64; 3] = [0, 1, 2].map(|column| row.get(column));
+            if after - before == visible {
+                return Ok(visible > 0);
+            }
         }
-        let probe = Probe { session, slot, has_publications };
-        let detail = if consumer.two_phase {
-            "It decodes prepared transactions, and a copy would not show ROLLBACK PREPARED."
-        } else if probe.has_copy() || consumer.plugin == probe.plugin() {
-            return Ok(probe);
-        } else {
-            "PostgreSQL 11 cannot read a slot with another plugin."
-        };
-        Err(StepError::new(Code::HandoverFailed, context(&probe.slot)).with_detail(detail))
-    }
-
-    fn has_copy(&self) -> bool {
-        self.session.version().has(Feature::SlotCopies)
-    }
-
-    /// `test_decoding` shows every change that another plugin could send.
-    fn plugin(&self) -> &'static str {
-        if self.has_publications { "pgoutput" } else { "test_decoding" }
+        Ok(false)
     }
 
     /// Whether a user's change has committed between the slot's confirmed position and `end`.
     pub async fn has_unread(&self, end: Lsn) -> Result<bool> {
-        let slot = if self.has_copy() { self.copy().await? } else { literal(&self.slot) };
-        let sql = if self.has_publications { IN_PGOUTPUT } else { IN_TEST_DECODING };
-        let sql = sql.replace("{slot}", &slot).replace("{publications}", PUBLICATIONS);
-        Ok(self
-            .session
-            .query_one(&sql, &[&end.to_string()])
-            .await
-            .with_context(|| context(&self.slot))?
-            .get(0))
+        if self.plugin == "pgoutput" && self.knows_publications().await? {
+            let found = self.decode("pgoutput", IN_PGOUTPUT, end).await?;
+            if found || self.knows_publications().await? {
+                return Ok(found);
+            }
+        }
+        // This plugin shows every change that another one could send.
+        self.decode("test_decoding", IN_TEST_DECODING, end).await
     }
 
-    /// Makes sure that there is a copy which is not behind the slot. Returns its name, as SQL.
-    async fn copy(&self) -> Result<String> {
+    async fn decode(&self, plugin: &str, sql: &str, end: Lsn) -> Result<bool> {
+        let slot = if self.session.version().has(Feature::SlotCopies) {
+            self.copy(plugin).await?
+        } else if plugin == self.plugin {
+            literal(&self.slot)
+        } else {
+            return Err(StepError::new(Code::HandoverFailed, context(&self.slot))
+                .with_detail("PostgreSQL 11 cannot read a slot with another plugin."));
+        };
+        let sql = sql.replace("{slot}", &slot).replace("{publications}", PUBLICATIONS);
+        let found = self.session.query_one(&sql, &[&end.to_string()]).await;
+        Ok(found.with_context(|| context(&self.slot))?.get(0))
+    }
+
+    /// Makes sure that there is a copy with this plugin which is not behind the slot. Returns its name, as SQL.
+    async fn copy(&self, plugin: &str) -> Result<String> {
         let (copy, slot) = (SlotName::Session(Purpose::Check).sql(), literal(&self.slot));
-        let (drop, plugin) = (Statement::DropSlot.sql(Evidence::Scratch), self.plugin());
+        let drop = Statement::DropSlot.sql(Evidence::Scratch);
         let sql = format!(
             "SELECT {drop}(c.slot_name) FROM pg_replication_slots c, pg_replication_slots s \
-             WHERE (c.slot_name, s.slot_name) = ({copy}, {slot}) AND c.confirmed_flush_lsn < s.confirmed_flush_lsn; \
+             WHERE (c.slot_name, s.slot_name) = ({copy}, {slot}) \
+               AND (c.confirmed_flush_lsn < s.confirmed_flush_lsn OR c.plugin <> '{plugin}'); \
              SELECT pg_copy_logical_replication_slot({slot}, {copy}, true, '{plugin}') \
              WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {copy})"
         );

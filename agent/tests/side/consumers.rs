@@ -10,6 +10,7 @@ use crate::handover::pair_with;
 use crate::pair::{Pair, TAG, other, server};
 use crate::postgres::Cluster;
 use crate::scenario;
+use crate::support::eventually;
 
 const SCHEMA: &str = "CREATE TABLE feed (n int PRIMARY KEY); CREATE TABLE unpublished (n int PRIMARY KEY); \
     GRANT ALL ON feed TO PUBLIC; CREATE PUBLICATION \"fe,ed ☃\" FOR TABLE feed";
@@ -119,12 +120,50 @@ fn unread_change_keeps_its_slot() {
         pair.new.until("app", "SELECT count(*) = 1 FROM feed");
         create_slot(old, "cdc", "pgoutput");
         assert!(pair.arm(&pair.token(), Side::Old).await.unwrap_err().is(Code::HandoverFailed));
+    });
+}
 
-        pair.new.sql("app", "SELECT pg_drop_replication_slot('cdc')");
-        old.sql("app", "CREATE PUBLICATION former FOR TABLE unpublished");
-        old.sql("app", "INSERT INTO unpublished VALUES (-1)");
-        old.sql("app", "DROP PUBLICATION former");
-        assert!(pair.arm(&pair.token(), Side::Old).await.unwrap_err().is(Code::HandoverFailed));
+#[test]
+fn change_in_a_former_publication_keeps_its_slot() {
+    scenario("consumers::change_in_a_former_publication_keeps_its_slot", async || {
+        let pair = pair_with(&format!("{SCHEMA}; CREATE TABLE log (line text)")).await;
+        // As before the operation, nothing records these statements.
+        let run = |sql: &str| pair.old.sql("app", &format!("SET pgleap.local = internal; {sql}"));
+        create_slot(&pair.old, "cdc", "pgoutput");
+        let mut moved = Vec::new();
+        for change in [
+            "DROP PUBLICATION former",
+            "DROP PUBLICATION former; CREATE PUBLICATION former",
+            "ALTER PUBLICATION former RENAME TO renamed",
+            "ALTER PUBLICATION former DROP TABLE unpublished",
+            "ALTER PUBLICATION former SET (publish = 'delete')",
+        ] {
+            run(
+                "DROP PUBLICATION IF EXISTS former, renamed; CREATE PUBLICATION former FOR TABLE unpublished",
+            );
+            // Once no slot is older than a dropped publication, unpublished changes do not count.
+            eventually("the slot can move", async || {
+                run("SELECT pg_drop_replication_slot('cdc'), pg_logical_emit_message(true, 'pgleap', '')");
+                create_slot(&pair.old, "cdc", "pgoutput");
+                run("INSERT INTO log VALUES ('in no publication')");
+                pair.arm(&pair.token(), Side::Old).await.is_ok()
+            })
+            .await;
+            let token = pair.token();
+            pair.arm(&token, Side::Old).await.unwrap();
+            run("INSERT INTO unpublished SELECT count(*) FROM unpublished");
+            run(change);
+            pair.old.sql("app", "VACUUM pg_publication");
+            let in_pause = pair.fence(&token, 60_000).await.err();
+            pair.abort(&pair.token(), Side::Old, Side::Old).await.unwrap();
+            let before = pair.arm(&pair.token(), Side::Old).await.err();
+            for (when, error) in [("in the pause", in_pause), ("before it", before)] {
+                if !error.is_some_and(|error| error.is(Code::HandoverFailed)) {
+                    moved.push((change, when));
+                }
+            }
+        }
+        assert_eq!(moved, []);
     });
 }
 
