@@ -1,7 +1,7 @@
 //! Whether one cluster can store every value that a change on the other allows. If not, replication to it stops,
 //! or stores something else, as soon as such a value is written.
 
-use super::{Key, Parts};
+use super::{Key, Parts, TYPES};
 use crate::plan::Side;
 
 /// Whether the subscriber cannot apply rows at all, because it lacks the table or column of this part.
@@ -19,8 +19,10 @@ fn is_column(subject: &str) -> bool {
 pub(super) fn misfit(kind: &str, key: Key, here: &Parts, there: &Parts, side: Side) -> Option<String> {
     let (subject, aspect) = key;
     let (new, kept) = (here.text(key), there.text(key));
+    let changes_values = lossy(kind, key, here, there, side);
     match kind {
         _ if here.is_empty() => None,
+        _ if changes_values.is_some() => changes_values,
         "table" if is_unlogged(here) => None,
         // One reason is enough for the whole table.
         "table" if there.is_empty() => Some(match aspect {
@@ -50,6 +52,51 @@ pub(super) fn misfit(kind: &str, key: Key, here: &Parts, there: &Parts, side: Si
         }
         _ => None,
     }
+}
+
+/// Why the cluster `there` may silently store other values than it receives from `here`.
+pub(super) fn lossy(kind: &str, key: Key, here: &Parts, there: &Parts, side: Side) -> Option<String> {
+    let (source, target) = (here.text(key)?, there.text(key)?);
+    (TYPES.contains(&kind) && key.1 == "type" && !preserves(target, source, side))
+        .then(|| format!("the {side} cluster can silently change a value of type {source} to fit {target}"))
+}
+
+/// Whether a column of type `target` on this side stores each value of type `source` unchanged, or else rejects it. False
+/// if in doubt, as for all users' types.
+fn preserves(target: &str, source: &str, side: Side) -> bool {
+    if let (Some(target), Some(source)) = (target.strip_suffix("[]"), source.strip_suffix("[]")) {
+        return preserves(target, source, side);
+    }
+    if let (Some((target, kept)), Some((source, digits))) = (time(target), time(source)) {
+        return target == source && kept >= digits;
+    }
+    let ((target, limits), (source, sizes)) = (parsed(target), parsed(source));
+    let scale = match source {
+        "smallint" | "integer" | "bigint" => Some(0),
+        "numeric" => Some(sizes.get(1).copied().unwrap_or(i32::MAX)),
+        _ => None,
+    };
+    let is_string = ["text", "character varying"].contains(&source);
+    match (target, limits.as_slice()) {
+        ("smallint" | "integer" | "bigint" | "numeric", []) => scale.is_some(),
+        ("numeric", [_, kept]) => scale.is_some_and(|scale| scale <= *kept),
+        ("text" | "character varying", []) => {
+            is_string || scale.is_some() || ["uuid", "json", "jsonb"].contains(&source)
+        }
+        // It cuts off excess spaces, which is no reason to refuse the rollback of a longer column.
+        ("character varying", [limit]) => {
+            is_string && (side == Side::Old || sizes.first().is_some_and(|size| size <= limit))
+        }
+        ("double precision", []) => ["smallint", "integer"].contains(&source),
+        _ => false,
+    }
+}
+
+/// Splits `timestamp(3) with time zone` into the words of its name and its fractional digits.
+fn time(name: &str) -> Option<([&str; 2], i32)> {
+    let (head, zone) = name.strip_suffix(" time zone")?.split_once(' ')?;
+    let (head, digits) = parsed(head);
+    Some(([head, zone], digits.first().copied().unwrap_or(6)))
 }
 
 fn is_unlogged(parts: &Parts) -> bool {

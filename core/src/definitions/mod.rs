@@ -24,6 +24,8 @@ use crate::plan::Side;
 pub enum Class {
     /// A role can do more on the subscriber than on the publisher.
     Permissive,
+    /// A type of the subscriber may change the values that are replicated into it.
+    Lossy,
     /// Changed on the publisher but not on the subscriber, which needs the change.
     Missing,
     /// It is unknown which cluster changed it.
@@ -41,7 +43,7 @@ impl Class {
     pub fn name(self) -> &'static str {
         match self {
             // Released command lines ignore a class that they do not know.
-            Class::Permissive | Class::Missing => "missing",
+            Class::Permissive | Class::Lossy | Class::Missing => "missing",
             Class::Unexplained => "unexplained",
             Class::BlocksRollback => "closes-way-back",
             Class::Maintenance => "maintenance",
@@ -138,7 +140,7 @@ impl Difference {
     /// Whether a switchover is refused because of it.
     pub fn blocks_switchover(&self) -> bool {
         // The switchover itself replicates what the publisher changed in roles and the settings of databases.
-        self.class == Class::Permissive
+        matches!(self.class, Class::Permissive | Class::Lossy)
             || matches!(self.class, Class::Missing | Class::Unexplained) && !self.object.database.is_empty()
     }
 
@@ -149,7 +151,11 @@ impl Difference {
         let what: Vec<&str> =
             self.changes.iter().map(|change| change.what.as_str()).filter(|what| !what.is_empty()).collect();
         let what = if what.is_empty() { String::new() } else { format!(": {}", what.join(", ")) };
-        let class = if self.class == Class::Permissive { "more permissive on the subscriber: " } else { "" };
+        let class = match self.class {
+            Class::Permissive => "more permissive on the subscriber: ",
+            Class::Lossy => "the subscriber may have changed values: ",
+            _ => "",
+        };
         format!("{class}{kind} {name}{place}{what}")
     }
 
@@ -159,6 +165,9 @@ impl Difference {
         fleet::Difference { database, kind, name, class: class.name().to_owned(), changes, accept }
     }
 }
+
+/// The kinds of objects that define how replicated values are stored.
+const TYPES: [&str; 3] = ["table", "type", "domain"];
 
 /// What has a property, and its name.
 type Key<'a> = (&'a str, &'a str);
@@ -199,6 +208,8 @@ struct Compared<'a> {
     old_major: u32,
     /// pgleap was the last to change the subscriber's table.
     is_resynchronized: bool,
+    /// The subscriber has another kind of type under this name.
+    is_replaced: bool,
     /// The subjects that maintenance has changed on either cluster. None: the database has had no maintenance.
     maintained: Option<Vec<&'a str>>,
     old: Parts<'a>,
@@ -250,7 +261,7 @@ impl<'a> Compared<'a> {
         }
     }
 
-    /// The class of one property, and why it would break reverse replication. None: it is equal.
+    /// The class of one property, and why it endangers values. None: it is equal.
     fn classify(&self, key: Key) -> Option<(Class, String)> {
         let digests =
             |side| self.now(side).get(key).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
@@ -287,6 +298,16 @@ impl<'a> Compared<'a> {
         if lacks || is_missing && !self.is_maintained(key) {
             return quiet(Class::Missing);
         }
+        // A renamed label and a dropped attribute change the stored values too.
+        let is_gone = publisher.get(key).is_some() && subscriber.get(key).is_none();
+        let has_lost_member =
+            self.kind == "type" && !subscriber.is_empty() && ["label", "type"].contains(&key.1);
+        if is_gone && (self.is_replaced || has_lost_member && changed(follower)) {
+            return Some((Class::Lossy, format!("the {follower} cluster has another type of this name")));
+        }
+        if let Some(reason) = fit::lossy(self.kind, key, publisher, subscriber, follower) {
+            return Some((Class::Lossy, reason));
+        }
         let changer = match (changed(follower), self.is_maintained(key)) {
             (true, true) if changed(writer) => Side::New,
             (true, _) => follower,
@@ -315,7 +336,13 @@ impl States {
         let (old, new) = (parts(&self.old), parts(&self.new));
         let subscriber = if writer == Side::Old { &self.new } else { &self.old };
         let both = [&self.old, &self.new].into_iter().filter_map(|objects| objects.get(object));
+        let has = |kind: &str| {
+            !parts_of(subscriber, &ObjectName { kind: kind.into(), ..object.clone() }).is_empty()
+        };
         let compared = Compared {
+            is_replaced: TYPES.contains(&object.kind.as_str())
+                && !has(&object.kind)
+                && TYPES.into_iter().any(has),
             maintained: both
                 .clone()
                 .any(|one| one.has_maintenance)
@@ -353,7 +380,7 @@ impl States {
         let mut found: BTreeMap<Class, Vec<fleet::Change>> = BTreeMap::new();
         for (class, mut line) in lines {
             match class {
-                Class::BlocksRollback => {}
+                Class::BlocksRollback | Class::Lossy => {}
                 Class::Permissive => {
                     line.reason = format!("the {} cluster is more permissive", writer.other())
                 }

@@ -249,3 +249,56 @@ fn what_a_resynchronized_table_lacks_is_not_maintenance() {
         );
     }
 }
+
+#[test]
+fn type_that_may_change_values_blocks_the_switchover_to_its_cluster() {
+    // Whether the switchover is blocked, and whether the rollback is.
+    for (old, new, expected) in [
+        ("integer", "bigint", [false, false]),
+        ("integer[]", "numeric[]", [false, false]),
+        ("numeric(8,2)", "numeric(12,2)", [false, false]),
+        ("character varying(20)", "text", [false, false]),
+        ("text", "character varying(20)", [true, false]),
+        ("numeric(8,2)", "numeric(12,1)", [true, false]),
+        ("numeric(8,2)[]", "numeric(12,1)[]", [true, false]),
+        ("numeric(8,2)", "numeric(12,4)", [false, true]),
+        ("numeric(8,2)", "numeric", [false, true]),
+        ("integer", "numeric(20,-1)", [true, false]),
+        ("integer", "text", [false, true]),
+        ("timestamp with time zone", "timestamp(0) with time zone", [true, false]),
+        ("timestamp with time zone", "timestamp without time zone", [true, true]),
+        ("timestamp with time zone", "date", [true, true]),
+        ("double precision", "real", [true, true]),
+        ("text", "character(5)", [true, true]),
+        ("text", "name", [true, true]),
+        ("text", "jsonb", [true, false]),
+        ("boolean", "text", [true, true]),
+        ("numeric(8,2)", "public.tenths", [true, true]),
+    ] {
+        for (kind, subject) in [("table", "column c"), ("type", "column c"), ("domain", "")] {
+            let object = |name| one(kind, &format!("{subject}|type|{name}"));
+            let blocks = [(Side::Old, None), (Side::New, Some(object(new)))].map(|(writer, takeover)| {
+                let earlier = Some(Earlier { old: object(old), new: object(old), takeover });
+                let states = States { old: object(old), new: object(new), earlier, old_major: 15 };
+                states.compare(writer)[0].blocks_switchover()
+            });
+            assert_eq!(blocks, expected, "{kind}: {old} to {new}");
+        }
+    }
+}
+
+#[test]
+fn another_type_of_the_same_name_blocks_the_switchover() {
+    let old = one("type", "|type|AS ENUM; label a|label|");
+    for (new, class) in [
+        (one("domain", "|type|name"), Class::Lossy),
+        (one("type", "|type|AS ENUM; label b|label|"), Class::Lossy),
+        (Objects::new(), Class::Maintenance),
+    ] {
+        let earlier = Some(Earlier { old: old.clone(), new: old.clone(), takeover: None });
+        assert_eq!(
+            States { old: old.clone(), new, earlier, old_major: 15 }.compare(Side::Old)[0].class,
+            class
+        );
+    }
+}
