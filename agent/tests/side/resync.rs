@@ -400,3 +400,15 @@ fn recreated_tables_keep_the_names_of_not_null_constraints() {
         assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_constraint WHERE conname = 'own'"), "3\n");
     });
 }
+
+#[test]
+fn progress_names_the_apply_error_that_it_waits_for() {
+    scenario("resync::progress_names_the_apply_error_that_it_waits_for", async || {
+        let pair = pair().await;
+        pair.old.sql("app", "CREATE TABLE damaged (id int PRIMARY KEY)");
+        arrived(&pair, Side::Old, "the table");
+        run_locally(&pair, Side::New, "ALTER TABLE damaged ADD CONSTRAINT never CHECK (false)");
+        pair.old.sql("app", "INSERT INTO damaged VALUES (1)");
+        resync_until(&pair, Side::New, "t", "violates check constraint").await;
+    });
+}

@@ -14,9 +14,11 @@ mod tasks;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
 
 use pgleap_common::statements::schema_of;
+use pgleap_host::pg::apply::ApplyWatch;
 use pgleap_host::state::events;
 use pgleap_proto::agent::ResyncRequest;
 use pgleap_proto::agent::resync_request::Call;
@@ -160,7 +162,8 @@ impl Resync<'_> {
 
     /// Drives all tasks until the `wanted` ones are copied, and returns those.
     async fn copy(&self, databases: &[Tasks], wanted: impl Fn(&Task) -> bool) -> Result<Vec<Task>> {
-        let mut refusals = Failures::default();
+        let (mut refusals, mut workers, started) =
+            (Failures::default(), ApplyWatch::default(), Instant::now());
         loop {
             let mut all = Vec::new();
             for tasks in databases {
@@ -178,10 +181,24 @@ impl Resync<'_> {
             let activity =
                 if let Action::Wait(text) = &first.action { text } else { "waiting for the publisher" };
             let (done, total) = ((all.len() - copying.len()) as u64, all.len() as u64);
-            let message = format!("{}: {}: {activity}", first.database, first.table);
+            let mut message = format!("{}: {}: {activity}", first.database, first.table);
+            if let Some(tasks) = databases.iter().find(|tasks| tasks.database == first.database)
+                && let Some(error) = self.apply_error(tasks, &mut workers, started).await
+            {
+                message = format!("{message}; replication is failing: {error}");
+            }
             self.compare.report.progress(done, total, "tables", message);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The first line of the error at which the database's apply worker fails, if that can be found.
+    async fn apply_error(&self, tasks: &Tasks, workers: &mut ApplyWatch, started: Instant) -> Option<String> {
+        let data_dir = Path::new(&self.params.node.as_ref()?.data_dir);
+        let now_us = i64::try_from(started.elapsed().as_micros()).ok()?;
+        let states =
+            workers.observe(&tasks.session, &self.params.subscription, data_dir, now_us).await.ok()?;
+        states.into_iter().find(|state| state.database == tasks.database)?.error.into_iter().next()
     }
 
     /// Makes the calls that are due in one database, and returns its tasks and the publisher's last refusal.
