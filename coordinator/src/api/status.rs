@@ -118,6 +118,13 @@ impl Api {
                 inspection_age_seconds: inspection_age.map(|age| age.as_secs_f64()),
                 ..present(operation, lag, &live, now)
             };
+            if !status.blockers.is_empty() && status.next.starts_with("pgleap switchover ") {
+                let (cluster, id) = (&operation.plan.cluster, &operation.id);
+                status.next = format!(
+                    "pgleap status {cluster}   (resolve or accept the blockers; then: pgleap switchover {cluster}; \
+                     or undo everything: pgleap cancel {id})"
+                );
+            }
             if !name.is_empty() && !status.over.is_empty() {
                 status.left.extend(super::deletions::saved_tasks(&view.state, operation));
             }

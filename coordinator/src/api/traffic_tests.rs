@@ -101,6 +101,7 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         let status = status(&mut client).await;
         assert!(status.deferred_checks.iter().any(|check| check.contains("schema")), "{status:#?}");
         if status.blockers == reply.blockers {
+            assert!(status.next.starts_with("pgleap status ledger   (resolve"), "{}", status.next);
             assert!(
                 status.schema_comparison_age_seconds.is_some() && status.inspection_age_seconds.is_some()
             );
