@@ -94,10 +94,13 @@ async fn check(pair: &Pair, writer: Side, after: &str) {
     assert_eq!(left(pair, other(writer)), "", "after {after}: {}", pair.server(other(writer)).log());
     assert_eq!(pair.new.sql("app", UNDONE), "", "after {after}");
     assert_eq!(rows(pair, Side::Old), rows(pair, Side::New), "after {after}");
+    assert_eq!(blocking(pair, writer).await, [], "after {after}");
+}
+
+async fn blocking(pair: &Pair, writer: Side) -> Vec<Difference> {
     let states = states(pair, &states(pair, &[]).await.differing()).await;
     let differences = states.compare(pgleap_proto::side::Side::of_message(writer.into()).unwrap());
-    let blocking = Vec::from_iter(differences.into_iter().filter(Difference::blocks_switchover));
-    assert_eq!(blocking, [], "after {after}");
+    differences.into_iter().filter(Difference::blocks_switchover).collect()
 }
 
 /// Has the table resynchronized automatically, because a statement cannot be replayed.
@@ -245,7 +248,7 @@ fn bad_script_changes_nothing() {
                 "CREATE SEQUENCE s.fresh; ALTER TABLE s.tags ALTER id SET DEFAULT nextval('s.fresh')",
                 "needs sequence s.tags_id_seq",
             ),
-            ("ALTER TABLE s.tags ALTER price TYPE numeric(12,1)", "would change the values"),
+            ("ALTER TABLE s.tags ALTER price TYPE numeric(12,1)", "could change the values"),
             ("CREATE SEQUENCE s.fresh", "needs sequence s.fresh on both clusters"),
             ("SET ROLE other; DROP INDEX s.events_kind", "permission denied"),
         ] {
@@ -310,5 +313,121 @@ fn script_resumes_outlasts_a_deadlock_and_can_be_canceled() {
         add(&pair, "VACUUM").await;
         let error = pair.decide(&pair.token(), Side::Old).await.unwrap_err();
         assert!(error.message.contains("maintenance in database"), "{error}");
+    });
+}
+
+const TYPES: &str = "CREATE DOMAIN tenths AS numeric(12,1); CREATE DOMAIN nested AS tenths; \
+    CREATE DOMAIN cents AS numeric(8,2); CREATE TYPE fine AS (n cents); CREATE TYPE coarse AS (n tenths); \
+    CREATE TYPE span AS RANGE (subtype = tenths); \
+    CREATE TABLE v (id int PRIMARY KEY, n numeric(8,2), list numeric[], d cents, c fine, r numrange, t text, \
+      at timestamp(3), f float8)";
+
+#[test]
+fn script_cannot_choose_a_type_that_changes_values() {
+    scenario("maintenance::script_cannot_choose_a_type_that_changes_values", async || {
+        let pair = pair().await;
+        pair.old.sql("app", TYPES);
+        arrived(&pair, Side::Old, "the types");
+        let changes = [
+            "n TYPE nested",
+            "list TYPE tenths[]",
+            "r TYPE span",
+            "t TYPE varchar(5)",
+            "t TYPE char(5)",
+            "t TYPE jsonb",
+            "t TYPE int",
+            "c TYPE coarse",
+        ];
+        let others = [
+            "ALTER TYPE fine DROP ATTRIBUTE n, ADD ATTRIBUTE n tenths",
+            "ALTER DOMAIN cents RENAME TO former; CREATE DOMAIN cents AS tenths; ALTER TABLE v ALTER d TYPE cents",
+        ];
+        let changes = changes.map(|change| format!("ALTER TABLE v ALTER {change} USING NULL"));
+        let mut accepted = Vec::new();
+        for script in others.into_iter().chain(changes.iter().map(String::as_str)) {
+            let outcome = run(&pair, script).await.outcome;
+            if !outcome.contains("on the publisher instead") {
+                accepted.push((script, outcome));
+            }
+        }
+        assert_eq!(accepted, []);
+        let script = "ALTER TABLE v ALTER id TYPE bigint, ALTER n TYPE numeric(12,2), ALTER list TYPE text[]";
+        assert_eq!(run(&pair, script).await.outcome, "done");
+        assert_eq!(blocking(&pair, Side::Old).await, []);
+    });
+}
+
+#[test]
+fn type_that_changes_values_blocks_until_the_rows_are_compared() {
+    scenario("maintenance::type_that_changes_values_blocks_until_the_rows_are_compared", async || {
+        let pair = resync::pair().await;
+        pair.old.sql("app", TYPES);
+        arrived(&pair, Side::Old, "the types");
+        definitions::keep(&pair.place.context(), &pair.old.node, State::OldAtConversion).await;
+        definitions::keep(&pair.place.context(), &pair.new.node, State::NewAtConversion).await;
+        let alter = |digits: u8| format!("ALTER TABLE v ALTER at TYPE timestamp({digits})");
+        // Correcting the type rewrites nothing, and does not bring the digits back.
+        let correct = async |writer: Side, on: Side, digits: u8| {
+            let subscriber = pair.server(other(writer));
+            let comparisons = format!("FROM {TAG}.ddl WHERE tag = 'COMPARE'");
+            let blockers = blocking(&pair, writer).await.len();
+            run_locally(&pair, other(writer), &format!("DELETE {comparisons}"));
+            if on == writer {
+                pair.server(on).sql("app", &alter(digits));
+            } else {
+                run_locally(&pair, on, &alter(digits));
+            }
+            arrived(&pair, writer, "the correction");
+            assert_eq!(blocking(&pair, writer).await, []);
+            let compared = subscriber.sql("app", &format!("SELECT settings ->> 'table' {comparisons}"));
+            assert_eq!((blockers, compared.as_str()), (1, "public.v\n"), "{writer:?} writes, on {on:?}");
+        };
+        for on in [Side::New, Side::Old] {
+            run_locally(&pair, Side::New, &alter(0));
+            correct(Side::Old, on, 3).await;
+        }
+        run_locally(&pair, Side::New, &alter(6));
+        assert_eq!(blocking(&pair, Side::Old).await, []);
+        pair.switch(Side::Old).await;
+        correct(Side::New, Side::New, 6).await;
+    });
+}
+
+#[test]
+fn concurrent_index_runs_no_code_as_superuser() {
+    scenario("maintenance::concurrent_index_runs_no_code_as_superuser", async || {
+        let pair = pair().await;
+        let domain = "SET ROLE client; CREATE FUNCTION s.is_owner() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ \
+              BEGIN IF current_user <> 'client' THEN RAISE 'runs as %', current_user; END IF; RETURN true; END $$; \
+            CREATE DOMAIN s.checked AS int CHECK (s.is_owner())";
+        pair.old.sql("app", domain);
+        arrived(&pair, Side::Old, "the domain");
+        let script = "CREATE INDEX /* ☃ */ CONCURRENTLY a ON s.orders (id) WHERE id = ANY ('{1}'::s.checked[]); \
+            create unique index concurrently\"b\" on s.orders (id) where id = any ($x${1}$x$::s.checked[]); \
+            CREATE INDEX CONCURRENTLY c ON s.orders (id) WHERE s.is_owner() AND id > 1::s.checked";
+        assert_eq!(run(&pair, script).await.outcome, "done");
+        assert_eq!(pair.new.sql("app", "SELECT count(*) FROM pg_indexes WHERE indexname ~ '^[abc]$'"), "3\n");
+    });
+}
+
+#[test]
+fn role_marks_only_its_own_tables() {
+    scenario("maintenance::role_marks_only_its_own_tables", async || {
+        let pair = pair().await;
+        let tables =
+            "CREATE TABLE s.theirs (id int PRIMARY KEY CONSTRAINT positive CHECK (s.spy(id)), n int)";
+        pair.old.sql("app", tables);
+        arrived(&pair, Side::Old, "the table");
+        let drops = "SET SESSION AUTHORIZATION client; CREATE INDEX later ON s.orders (id); \
+            DROP INDEX s.later, s.orders_total; DROP FUNCTION s.spy CASCADE";
+        run_locally(&pair, Side::New, drops);
+        let marks = |table: &str| {
+            let sql = format!(
+                "SELECT name FROM {TAG}.relation_marks('s.{table}'::regclass) WHERE state = 'dropped' UNION \
+                 SELECT name FROM {TAG}.maintained() WHERE coalesce(relation, '{table}') = '{table}' ORDER BY 1"
+            );
+            pair.new.sql("app", &sql)
+        };
+        assert_eq!([marks("theirs"), marks("orders")], ["", "later\norders_id_check\norders_total\n"]);
     });
 }

@@ -213,23 +213,27 @@ impl Run<'_> {
         let mut is_open = false;
         let mut number = 0;
         for (index, Statement { text, kind }) in statements.iter().enumerate() {
-            if is_open && matches!(kind, Kind::Alone | Kind::Commit) {
+            if is_open && matches!(kind, Kind::Alone | Kind::Sandboxed | Kind::Commit) {
                 commit(number).await?;
                 is_open = false;
             }
             number += 1;
             let context = || script::label(index, text);
-            if number > done && !is_open && matches!(kind, Kind::Atomic | Kind::Begin) {
+            if number > done && !is_open && matches!(kind, Kind::Atomic | Kind::Sandboxed | Kind::Begin) {
                 batch("BEGIN; SELECT {schema}.begin_maintenance()").await.with_context(context)?;
                 is_open = true;
             }
             batch(&format!("SET pgleap.maintenance = '{} {number}'", self.id)).await.with_context(context)?;
             match kind {
                 Kind::Setting => role = set(worker, text, role).await.with_context(context)?,
-                Kind::Atomic if number > done => {
+                Kind::Atomic | Kind::Sandboxed if number > done => {
                     let sql =
                         worker.fill("SELECT {schema}.run_maintenance($1, $2, {schema}.session_settings())");
                     session.execute(&sql, &[text, &role]).await.with_context(context)?;
+                    if *kind == Kind::Sandboxed {
+                        commit(number).await?;
+                        is_open = false;
+                    }
                 }
                 // PostgreSQL runs users' code in these as the table's owner.
                 Kind::Alone if number > done => {

@@ -21,6 +21,9 @@ pub(super) enum Kind {
     Atomic,
     /// Cannot run in a transaction.
     Alone,
+    /// `CREATE INDEX CONCURRENTLY` that may have a string constant. Parsing one runs the checks of a user's domain as the
+    /// session's role, so the index is built in the sandbox instead, in a transaction of its own.
+    Sandboxed,
     /// `SET` or `RESET`.
     Setting,
     Begin,
@@ -39,9 +42,9 @@ pub(super) fn plan<'a>(statements: impl IntoIterator<Item = (&'a str, &'a str)>)
     let mut is_open = false;
     for (text, outline) in statements {
         let refuse = |hint| refusal(format!("cannot run {}", label(planned.len(), text)), hint);
-        let kind = classify(outline).map_err(refuse)?;
+        let kind = classify(text, outline).map_err(refuse)?;
         match kind {
-            Kind::Alone if is_open => return Err(refuse("Move it behind the COMMIT.")),
+            Kind::Alone | Kind::Sandboxed if is_open => return Err(refuse("Move it behind the COMMIT.")),
             Kind::Begin => is_open = true,
             Kind::Commit => is_open = false,
             _ => {}
@@ -51,7 +54,7 @@ pub(super) fn plan<'a>(statements: impl IntoIterator<Item = (&'a str, &'a str)>)
     if is_open {
         return Err(refusal("the script ends within a transaction".into(), "Add COMMIT."));
     }
-    if !planned.iter().any(|one| matches!(one.kind, Kind::Atomic | Kind::Alone)) {
+    if !planned.iter().any(|one| matches!(one.kind, Kind::Atomic | Kind::Alone | Kind::Sandboxed)) {
         return Err(refusal("the script has no statement to run".into(), "See docs/maintenance.md."));
     }
     Ok(planned)
@@ -68,7 +71,7 @@ pub(super) fn refusal(message: String, hint: &str) -> StepError {
 }
 
 /// The error is a hint.
-fn classify(outline: &str) -> Result<Kind, &'static str> {
+fn classify(text: &str, outline: &str) -> Result<Kind, &'static str> {
     let outline = outline.to_ascii_uppercase();
     if outline.starts_with('\\') {
         return Err("Remove psql's meta-commands. The script always stops at the first error.");
@@ -84,8 +87,10 @@ fn classify(outline: &str) -> Result<Kind, &'static str> {
         }
         ["SET" | "RESET", ..] => Ok(Kind::Setting),
         ["VACUUM" | "ANALYZE" | "ANALYSE" | "CLUSTER" | "REINDEX" | "REPACK", ..]
-        | ["CREATE" | "DROP", "INDEX", "CONCURRENTLY", ..]
-        | ["CREATE", "UNIQUE", "INDEX", "CONCURRENTLY"] => Ok(Kind::Alone),
+        | ["DROP", "INDEX", "CONCURRENTLY", ..] => Ok(Kind::Alone),
+        ["CREATE", "INDEX", "CONCURRENTLY", ..] | ["CREATE", "UNIQUE", "INDEX", "CONCURRENTLY"] => {
+            Ok(if text.contains(['\'', '$']) { Kind::Sandboxed } else { Kind::Alone })
+        }
         [
             "CREATE" | "ALTER" | "DROP",
             "DATABASE" | "TABLESPACE" | "ROLE" | "USER" | "GROUP" | "SYSTEM" | "EVENT" | "SUBSCRIPTION"

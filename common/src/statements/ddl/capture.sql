@@ -129,6 +129,8 @@ BEGIN
   IF {schema}.is_replay() THEN
     PERFORM {schema}.remember('replay',
       facts || jsonb_build_object('objects', objects, 'dropped', dropped -> 'keys', 'span', span::text));
+    PERFORM {schema}.compare_local(retyped, false)
+    FROM {schema}.retyped(tag, current_setting('pgleap.statement', true), relations, span) WHERE retyped <> '{}';
     RETURN;
   END IF;
   IF objects = '[]' AND dropped -> 'keys' = '{}' AND tag NOT IN ('ALTER DEFAULT PRIVILEGES', 'DROP OWNED')
@@ -142,7 +144,10 @@ BEGIN
     OR {schema}.is_subscriber()
   THEN
     PERFORM {schema}.check_local(tag, sources, tables, dropped, rewrites);
-    IF {schema}.is_subscriber() THEN PERFORM {schema}.mark_changed(tag, sources[1], relations, span); END IF;
+    IF {schema}.is_subscriber() THEN
+      PERFORM {schema}.mark_changed(tag, sources[1], relations, span);
+      PERFORM {schema}.compare_local({schema}.retyped(tag, sources[1] ->> 'outline', relations, span), false);
+    END IF;
     INSERT INTO {schema}.local_changes (key) SELECT key FROM (
       SELECT key FROM {schema}.describe_all(objects) WHERE coalesce({schema}.is_written(xmin, cmin, span),
         tag <> 'CREATE INDEX' AND (tag ^@ 'CREATE' OR sources[1] ->> 'outline' ~* '\m(OWNER|RENAME|SCHEMA|VALUE)\M'))
@@ -196,7 +201,7 @@ BEGIN
           WHERE tag = 'ALTER TYPE' AND enumtypid = (objects #>> '{0,1}')::oid
             AND sources[1] ->> 'outline' ~* '\mADD\s+VALUE\M'
         ),
-        'rewritten', {schema}.names(to_compare),
+        'rewritten', {schema}.names(to_compare || {schema}.retyped(tag, sources[1] ->> 'outline', relations, span)),
         'dropped', dropped -> 'keys',
         'named', dropped -> 'named',
         'objects', coalesce(jsonb_agg(key) FILTER (WHERE state = 'exists'), '[]'),

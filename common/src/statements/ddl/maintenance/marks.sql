@@ -7,6 +7,7 @@
 --   state       added, dropped, replaced or changed; derived if it only follows from other maintenance
 --   recorded    whether the mark survives `pgleap resync`
 --   type, of    the new type of a column or sequence, and the name that the relation had then
+--   by          for a dropped index, the session's role unless it is a superuser; the mark applies to its tables only
 
 CREATE FUNCTION {schema}.find_marks(of_object oid) RETURNS TABLE (id uuid, object oid, mark jsonb)
 LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
@@ -37,7 +38,8 @@ END $$;
 -- Including those of the indexes that were dropped in its schema.
 CREATE FUNCTION {schema}.relation_marks(relation oid)
 RETURNS TABLE (id uuid, object oid, kind text, name text, state text, mark jsonb) LANGUAGE sql STABLE AS $$
-  SELECT m.* FROM pg_class c, unnest(ARRAY[c.oid, relnamespace]) AS o, {schema}.marks(o) AS m WHERE c.oid = relation
+  SELECT m.* FROM pg_class c, unnest(ARRAY[c.oid, relnamespace]) AS o, {schema}.marks(o) AS m
+  WHERE c.oid = relation AND pg_has_role((m.mark ->> 'by')::oid, relowner, 'MEMBER') IS NOT FALSE
 $$;
 
 -- Whether `pgleap ddl run` is running the present statement. The parameter has its id and the statement's number.
@@ -141,6 +143,21 @@ BEGIN
   END IF;
 END $$;
 
+-- The tables in which the statement has set the type of a marked column. They need a comparison even without a rewrite,
+-- because a type that the subscriber had until now may have rounded values. An integer type rejects them instead.
+CREATE FUNCTION {schema}.retyped(tag text, statement text, relations oid[], span bigint[])
+RETURNS oid[] LANGUAGE plpgsql AS $$
+BEGIN
+  IF tag <> 'ALTER TABLE' OR statement !~* '\mTYPE\M' OR NOT {schema}.has_maintenance() THEN RETURN '{}'; END IF;
+  RETURN {schema}.logged(ARRAY(
+    SELECT attrelid
+    FROM (SELECT DISTINCT unnest({schema}.with_descendants(r)) FROM unnest(relations) AS r) AS family(member),
+      {schema}.marks(member) JOIN pg_attribute a ON (attrelid, attname) = (object, name::name)
+    WHERE kind = 'column' AND {schema}.is_written(a.xmin, a.cmin, span)
+      AND NOT {schema}.holds('bigint', atttypid::regtype::text)
+  ));
+END $$;
+
 -- For the event sql_drop. What a replay drops is missing on both clusters, and gets no mark.
 CREATE FUNCTION {schema}.mark_dropped(tag text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE one record;
@@ -163,7 +180,12 @@ BEGIN
       AND (object_type IN ('table constraint', 'trigger', 'policy', 'rule')
         OR (object_type, tag) = ('index', 'DROP INDEX'))
   LOOP
-    PERFORM {schema}.set_mark(one.object, one.kind, one.name, 'dropped') WHERE one.object IS NOT NULL;
+    -- CASCADE also drops parts of other roles' tables.
+    PERFORM {schema}.set_mark(one.object, one.kind, one.name, 'dropped',
+      jsonb_build_object('by', CASE WHEN one.kind = 'index' AND NOT rolsuper THEN r.oid END))
+    FROM pg_authid r
+    WHERE rolname = session_user AND one.object IS NOT NULL
+      AND (one.kind = 'index' OR pg_has_role(r.oid, (SELECT relowner FROM pg_class WHERE oid = one.object), 'MEMBER'));
   END LOOP;
 END $$;
 
@@ -173,4 +195,9 @@ LANGUAGE sql STABLE {settings} AS $$
   SELECT nspname::text, relname::text, CASE state WHEN 'replaced' THEN 'definition' ELSE kind END, name
   FROM {schema}.marks(NULL) LEFT JOIN pg_class c ON c.oid = object
     JOIN pg_namespace n ON n.oid = coalesce(relnamespace, object)
+  WHERE NOT mark ? 'by'
+  UNION ALL
+  SELECT nspname::text, relname::text, kind, name
+  FROM {schema}.marks(NULL) JOIN pg_namespace n ON n.oid = object JOIN pg_class ON relnamespace = object
+  WHERE mark ? 'by' AND relkind IN ('r', 'p', 'm') AND pg_has_role((mark ->> 'by')::oid, relowner, 'MEMBER')
 $$;

@@ -21,6 +21,23 @@ CREATE FUNCTION {schema}.advance_maintenance(script uuid, done int) RETURNS void
   WHERE id = script AND tag = 'MAINTENANCE'
 $$;
 
+-- Whether a column of type `target` stores each value of type `source` unchanged, or rejects it. False if in doubt.
+CREATE FUNCTION {schema}.preserves(target text, source text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+  SELECT {schema}.holds(target, source)
+    OR (target LIKE '%[]') = (source LIKE '%[]') AND CASE
+      WHEN rtrim(target, '[]') IN ('smallint', 'integer', 'bigint') THEN is_number
+      WHEN rtrim(target, '[]') IN ('text', 'character varying')
+        THEN is_number OR rtrim(source, '[]') IN ('uuid', 'json', 'jsonb')
+      ELSE false
+    END
+  FROM {schema}.holds('numeric', rtrim(source, '[]')) AS is_number
+$$;
+
+-- Another type can take the name of a user's type.
+CREATE FUNCTION {schema}.exact_type(type oid, modifier int) RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT format_type(type, modifier) || CASE WHEN type >= 16384 THEN format(' (OID %s)', type) ELSE '' END
+$$;
+
 -- What the apply worker needs of each table. A switchover sets the positions of sequences by their names.
 CREATE FUNCTION {schema}.apply_needs() RETURNS TABLE (relation oid, what text, number bigint, type text)
 LANGUAGE sql STABLE AS $$
@@ -28,7 +45,7 @@ LANGUAGE sql STABLE AS $$
   FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid AND relkind = 'r',
     LATERAL (
       SELECT 'table', -srrelid::bigint, NULL
-      UNION ALL SELECT format('column %I of', attname), attnum, format_type(atttypid, atttypmod)
+      UNION ALL SELECT format('column %I of', attname), attnum, {schema}.exact_type(atttypid, atttypmod)
       FROM pg_attribute WHERE attrelid = srrelid AND attnum > 0 AND NOT attisdropped
       UNION ALL SELECT format('the key on %s of', string_agg(quote_ident(attname), ', ' ORDER BY attnum)), 10000, NULL
       FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts - 1])
@@ -47,6 +64,14 @@ LANGUAGE sql STABLE AS $$
     JOIN pg_sequence USING (seqrelid) JOIN pg_attribute USING (attrelid, attnum)
   WHERE attinhcount = 0
   UNION ALL SELECT seqrelid, 'sequence ' || seqrelid::regclass, 10002, NULL FROM pg_sequence
+  UNION ALL
+  SELECT attrelid, format('attribute %I of type %s', attname, attrelid::regclass), attnum, NULL
+  FROM pg_class c JOIN pg_type t ON t.oid = reltype JOIN pg_attribute ON attrelid = c.oid AND NOT attisdropped
+  WHERE relkind = 'c' AND EXISTS (
+    SELECT FROM pg_depend
+    WHERE refclassid = t.tableoid AND refobjid IN (t.oid, typarray) AND classid IN (c.tableoid, t.tableoid)
+      AND deptype = 'n'
+  )
 $$;
 
 -- Call this first in a transaction of a script, and `commit_maintenance` last.
@@ -64,7 +89,7 @@ BEGIN
   SELECT CASE
       WHEN after.what IS NULL THEN format('replication needs %s; drop, rename or replace it', what)
       WHEN before.what IS NULL THEN format('a switchover needs %s on both clusters; create it', what)
-      ELSE format('type %s would change the values that are replicated into %s; alter it', after.type, what)
+      ELSE format('type %s could change the values that are replicated into %s; alter it', after.type, what)
     END
     INTO object
   FROM jsonb_to_recordset({schema}.recall('needs')) AS before(relation oid, what text, number bigint, type text)
@@ -72,10 +97,7 @@ BEGIN
   WHERE coalesce(before.relation, after.relation)
       IN (SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')
     AND (after.what IS NULL OR before.what IS NULL AND what = 'sequence ' || after.relation::regclass
-      -- These round or truncate their input, where other types raise an error.
-      OR after.type <> before.type
-        AND after.type ~ '^(numeric\(|real|double|money|date|time|interval|name|"char")[^.]*$'
-        AND NOT {schema}.holds(after.type, before.type))
+      OR after.type <> before.type AND NOT {schema}.preserves(after.type, before.type))
   ORDER BY number LIMIT 1;
   IF FOUND THEN RAISE feature_not_supported USING MESSAGE = object || ' on the publisher instead'; END IF;
   SELECT srrelid::regclass INTO object
@@ -128,6 +150,9 @@ BEGIN
       CASE WHEN source ->> 'outline' ~* '\mONLY\M' THEN 'ONLY' ELSE '' END,
       {schema}.part(source, '(' || head || ')(.*)$'), role, settings);
   ELSE
+    -- The sandbox is within a transaction.
+    statement := coalesce({schema}.replace_part(source, '^(CREATE\s+(?:UNIQUE\s+)?INDEX\s+)(CONCURRENTLY)\M', ''),
+      statement);
     PERFORM {schema}.run_as(role, statement, settings);
   END IF;
 END $$;
