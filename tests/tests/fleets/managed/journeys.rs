@@ -31,7 +31,7 @@ async fn migrate(scenario: &Scenario, year: u32) -> Result<()> {
 
 async fn copy_with_killed_agents(scenario: &mut Scenario) -> Result<()> {
     scenario.start().await?;
-    scenario.fleet.wait_step("convert.copy_rows/n1", LIMIT).await?;
+    scenario.fleet.wait_step("convert.copy_rows", LIMIT).await?;
     migrate(scenario, 2030).await?;
     for host in ["o1", "n1"] {
         scenario.fleet.kill_agent(host);
