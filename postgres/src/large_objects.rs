@@ -33,14 +33,31 @@ const DESCRIBE: &str = concat!(
     "SELECT m.oid, ",
     version!(),
     ", coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' ORDER BY pageno) \
-         FROM pg_largeobject WHERE loid = m.oid), ''), attributes",
+         FROM pg_largeobject p WHERE loid = m.oid), ''), attributes",
     objects!(),
     ", LATERAL (SELECT jsonb_build_object('owner', pg_get_userbyid(lomowner), 'comment', description, 'grants', ARRAY( \
          SELECT jsonb_build_array(rolname, privilege_type, bool_or(is_grantable)) \
-         FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner))) LEFT JOIN pg_authid r ON r.oid = grantee \
+         FROM aclexplode(coalesce(lomacl, acldefault('L', lomowner))) LEFT JOIN pg_roles r ON r.oid = grantee \
          GROUP BY rolname, privilege_type ORDER BY rolname, privilege_type))::text) AS a(attributes) \
      WHERE m.oid = ANY ($1) ORDER BY 1"
 );
+
+/// The pages of the object `m` from number `{first}` on, with the privilege to read it. A hash stands in for `xmin`.
+const READABLE_PAGES: &str = "(SELECT m.oid AS loid, pageno, data, sha256(data) AS xmin \
+    FROM CAST(current_setting('block_size')::int / 4 AS bigint) AS size, lo_open(m.oid, 262144) AS file, \
+      generate_series({first}, ((lo_lseek64(file, 0, 2) + lo_close(file) + size - 1) / size - 1)::int) AS pageno, \
+      lo_get(m.oid, pageno * size, size::int) AS data) p";
+
+const PUT_PAGES: &str = "SELECT count(lo_put($1, pageno * current_setting('block_size')::bigint / 4, data)) \
+    FROM unnest($2::int[], $3::bytea[]) AS p(pageno, data)";
+
+/// Only a superuser can read `pg_largeobject`.
+fn readable(session: &Session, sql: &str) -> String {
+    if !session.is_remote() {
+        return sql.to_owned();
+    }
+    sql.replace("pg_largeobject p", &READABLE_PAGES.replace("{first}", "0"))
+}
 
 /// Whether the database has any.
 pub async fn exist(session: &Session) -> Result<bool> {
@@ -68,14 +85,18 @@ pub async fn versions(session: &Session) -> Result<HashMap<u32, i64>> {
     if !are_within_limits(session).await? {
         return Err(StepError::new(Code::HandoverFailed, OVER_LIMIT));
     }
-    let rows = session.fetch(concat!("SELECT m.oid, ", version!(), objects!()), &[]).await;
+    let rows =
+        session.fetch(&readable(session, concat!("SELECT m.oid, ", version!(), objects!())), &[]).await;
     let rows = rows.with_context(|| "could not list the large objects")?;
     Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// Reads those of the objects that exist.
 pub async fn describe(session: &Session, oids: &[u32]) -> Result<Vec<LargeObject>> {
-    let rows = session.fetch(DESCRIBE, &[&oids]).await.with_context(|| "could not read large objects")?;
+    let rows = session
+        .fetch(&readable(session, DESCRIBE), &[&oids])
+        .await
+        .with_context(|| "could not read large objects")?;
     let object = |row: &Row| LargeObject {
         oid: row.get(0),
         version: row.get(1),
@@ -95,7 +116,14 @@ fn digest(attributes: &str, pages: &[u8]) -> Vec<u8> {
 /// The next megabyte of an object.
 pub async fn pages_after(session: &Session, oid: u32, after: i32) -> Result<LargeObjectPart> {
     let sql = "SELECT pageno, data FROM pg_largeobject WHERE loid = $1 AND pageno > $2 ORDER BY 1 LIMIT 512";
-    let rows = session.fetch(sql, &[&oid, &after]).await;
+    let sql = match session.is_remote() {
+        true => format!(
+            "SELECT pageno, data FROM pg_largeobject_metadata m, LATERAL {} WHERE m.oid = $1 LIMIT 512",
+            READABLE_PAGES.replace("{first}", "$2::int + 1")
+        ),
+        false => sql.to_owned(),
+    };
+    let rows = session.fetch(&sql, &[&oid, &after]).await;
     let rows = rows.with_context(|| format!("could not read large object {oid}"))?;
     let (page_numbers, pages) =
         rows.iter().map(|row| (row.get::<_, i32>(0), row.get::<_, Vec<u8>>(1))).unzip();
@@ -146,9 +174,9 @@ pub async fn replace(session: &Session, object: &LargeObject, evidence: Evidence
     session.batch_execute(&sql).await.with_context(context)
 }
 
-/// Adds pages to an object. Unlike `lo_put`, this keeps holes and an empty last page.
+/// Adds pages to an object. Only a local node keeps holes and an empty last page.
 pub async fn append(session: &Session, oid: u32, part: &LargeObjectPart) -> Result<()> {
-    let appended =
-        session.fetch(catalog_writes::APPEND_PAGES, &[&oid, &part.page_numbers, &part.pages]).await;
+    let sql = if session.is_remote() { PUT_PAGES } else { catalog_writes::APPEND_PAGES };
+    let appended = session.fetch(sql, &[&oid, &part.page_numbers, &part.pages]).await;
     appended.map(drop).with_context(|| format!("could not write large object {oid}"))
 }

@@ -45,7 +45,8 @@ struct Instance {
 impl Instance {
     async fn create(major: u32, serves_reads: bool) -> Result<Instance> {
         let base = Base::new()?;
-        let mut options = ClusterOptions { version: major.to_string(), is_managed: true, ..ClusterOptions::default() };
+        let mut options =
+            ClusterOptions { version: major.to_string(), is_managed: true, ..ClusterOptions::default() };
         options.nodes.truncate(1 + usize::from(serves_reads));
         // SCRAM would take most of the time.
         options.settings.push(("password_encryption".into(), "md5".into()));
@@ -63,7 +64,8 @@ impl Instance {
             ..Remote::default()
         };
         let (address, port) = (server.address.clone(), server.port.into());
-        let node = Node { address, port, major, superuser: LOGIN.into(), remote: Some(remote), ..Node::default() };
+        let node =
+            Node { address, port, major, superuser: LOGIN.into(), remote: Some(remote), ..Node::default() };
         readers::maintain(&node, || Ok(DATABASES.map(str::to_owned).into())).await?;
         Ok(Instance { cluster, node, base })
     }
@@ -119,11 +121,13 @@ async fn thousand_fences(serves_reads: bool) -> Result<()> {
             let way = client(server, "slow").options("-c post_auth_delay=1").clone();
             let late = late.insert(tokio::spawn(run(way, WRITE)));
             let lock = "SELECT FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE datname = 'slow'";
-            until("the slow login", async || Ok(busy.execute(lock, &[]).await? > 0 || late.is_finished())).await?;
+            until("the slow login", async || Ok(busy.execute(lock, &[]).await? > 0 || late.is_finished()))
+                .await?;
         }
         fence.apply(&session, LIMIT).await?;
         let (fenced, before) = (rows().await?, attempts());
-        until("the writers", async || Ok(attempts().iter().zip(before).all(|(now, then)| *now > then))).await?;
+        until("the writers", async || Ok(attempts().iter().zip(before).all(|(now, then)| *now > then)))
+            .await?;
         if let Some(late) = late {
             let _ = late.await?;
         }
@@ -153,7 +157,10 @@ async fn fence_outlasts_a_crash_and_a_dead_agents_transaction() -> Result<()> {
     let (server, node) = (instance.cluster.primary(), &instance.node);
     let catalogs = server.value("busy", CATALOGS).await?;
     server.execute("busy", "GRANT pgleap TO guest").await?;
-    ensure!(instance.fence().await.is_err_and(|error| error.is(Code::CannotFence)), "a member of the login passes");
+    ensure!(
+        instance.fence().await.is_err_and(|error| error.is(Code::CannotFence)),
+        "a member of the login passes"
+    );
     server.execute("busy", "REVOKE pgleap FROM guest").await?;
     let fence = instance.fence().await?;
     fence.ensure(LIMIT).await?;
@@ -196,13 +203,23 @@ async fn replica_serves_reads_behind_the_fence() -> Result<()> {
     let (server, replica, node) = (instance.cluster.primary(), &instance.cluster.nodes[1], &instance.node);
     let (session, mut fence) = (sql::connect_any(node).await?, instance.fence().await?);
     fence.ready(&session).await?;
-    run(client(server, "busy"), "CREATE TABLE public.late (); ALTER TABLE public.written DISABLE TRIGGER USER").await?;
+    run(
+        client(server, "busy"),
+        "CREATE TABLE public.late (); ALTER TABLE public.written DISABLE TRIGGER USER",
+    )
+    .await?;
     fence.apply(&session, LIMIT).await?;
     replica.catch_up(server).await?;
     run(client(replica, "busy"), "TABLE public.written").await?;
     let reader = connect(&client(server, "busy")).await?;
-    for sql in ["DELETE FROM public.late", "TRUNCATE public.written", "DROP TABLE public.late", "END; SELECT lo_create(0)"] {
-        let error = reader.batch_execute(&format!("ROLLBACK; BEGIN READ WRITE; {sql}")).await.err().context(sql)?;
+    for sql in [
+        "DELETE FROM public.late",
+        "TRUNCATE public.written",
+        "DROP TABLE public.late",
+        "END; SELECT lo_create(0)",
+    ] {
+        let error =
+            reader.batch_execute(&format!("ROLLBACK; BEGIN READ WRITE; {sql}")).await.err().context(sql)?;
         ensure!(error.code().is_some_and(|code| code.code() == "25006"), "{sql}: {error:?}");
     }
     fence.lift(&session).await?;
@@ -234,7 +251,10 @@ async fn hand_over(scenario: &Scenario) -> Result<()> {
             SELECT lo_put(7, 2040, random()::text::bytea), lo_from_bytea(0, 'new')";
         source.execute("shop", change).await?;
         scenario.switch().await?;
-        ensure!(source.value("shop", CONTENTS).await? == target.value("shop", CONTENTS).await?, "from {from:?}");
+        ensure!(
+            source.value("shop", CONTENTS).await? == target.value("shop", CONTENTS).await?,
+            "from {from:?}"
+        );
     }
     Ok(())
 }
