@@ -14,10 +14,21 @@ use crate::switching;
 const VERSIONS: [(&str, &str); 6] =
     [("15", "18"), ("15", "18"), ("13", "17"), ("14", "18"), ("16", "18"), ("17-older", "18")];
 
+/// The build of 16 lacks TLS.
+const MANAGED_VERSIONS: [(&str, &str); 3] = [("15", "18"), ("14", "18"), ("14", "15")];
+
+/// Which clusters are those of a managed service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Managed {
+    Old,
+    Both,
+}
+
 /// The choices of one seed.
 #[derive(Debug, Clone)]
 pub struct Choices {
     pub(super) versions: (&'static str, &'static str),
+    pub(super) managed: Option<Managed>,
     pub(super) is_copy: bool,
     pub(super) has_patroni: bool,
     pub(super) streams: u32,
@@ -36,10 +47,11 @@ fn some<T>(rng: &mut StdRng, all: impl IntoIterator<Item = T>) -> Vec<T> {
 }
 
 impl Choices {
-    /// Draws them.
-    pub fn draw(rng: &mut StdRng) -> Choices {
+    /// Draws them. Every fourth seed has remote nodes.
+    pub fn draw(seed: u64, rng: &mut StdRng) -> Choices {
         let mut choices = Choices {
             versions: VERSIONS[rng.random_range(..VERSIONS.len())],
+            managed: None,
             is_copy: rng.random_ratio(1, 3),
             has_patroni: rng.random_ratio(1, 3),
             streams: if rng.random_ratio(1, 3) { 3 } else { 1 },
@@ -52,6 +64,9 @@ impl Choices {
             // From a copy of the generator, so that a seed keeps its later draws.
             maintenance: some(&mut rng.clone(), maintenance::ALL.map(|(name, ..)| name)),
         };
+        if seed.is_multiple_of(4) {
+            choices.use_managed(if seed.is_multiple_of(8) { Managed::Both } else { Managed::Old }, rng);
+        }
         // Patroni would drop the consumer's slot, and restarts its servers itself.
         choices.has_cdc &= !choices.has_patroni;
         let excluded = if choices.has_patroni { Fault::CrashSubscriber } else { Fault::FailOver };
@@ -59,8 +74,27 @@ impl Choices {
         choices
     }
 
+    /// Leaves out what docs/managed.md lists as refused or absent.
+    fn use_managed(&mut self, managed: Managed, rng: &mut StdRng) {
+        self.managed = Some(managed);
+        self.versions = MANAGED_VERSIONS[rng.random_range(..MANAGED_VERSIONS.len())];
+        self.is_copy = false;
+        self.has_patroni = managed == Managed::Old;
+        self.streams = 1;
+        self.has_cdc = false;
+        self.has_new_databases = false;
+        self.maintenance.clear();
+        self.migrations.retain(|name| *name != "row security");
+        // Each cluster refreshes the view itself, so the dumps would differ.
+        self.routines.retain(|name| *name != "refresh");
+    }
+
     pub(super) fn options(&self) -> Options {
-        let mut options = switching::options_for(4);
+        let mut options = match self.managed {
+            None => switching::options_for(4),
+            Some(Managed::Old) => crate::managed::onto_patroni(),
+            Some(Managed::Both) => crate::managed::between_instances(self.versions.0, self.versions.1),
+        };
         options.rows = 50;
         let fleet = &mut options.fleet;
         fleet.traffic = Some(TrafficOptions {
@@ -72,7 +106,7 @@ impl Choices {
         fleet.new_version = self.versions.1.into();
         fleet.old.tablespaces.clear();
         fleet.options.push(("streams".into(), self.streams.to_string()));
-        if self.has_patroni {
+        if self.has_patroni && self.managed.is_none() {
             fleet.old.initdb.push("--auth-host=scram-sha-256".into());
             fleet.old.patroni = Some(PatroniOptions::steady());
             fleet.new_patroni = Some(PatroniOptions::steady().for_new());

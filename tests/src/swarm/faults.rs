@@ -78,6 +78,7 @@ impl Run {
             }
             Fault::FailOver => {
                 let side = if rng.random() { *writer } else { writer.other() };
+                let side = if scenario.leader(side).is_managed() { side.other() } else { side };
                 self.may_disconnect |= side == *writer;
                 let from = scenario.patroni(side)?.leader().await?.context("no leader")?;
                 scenario.patroni_mut(side)?.switch_over(from, 1 - from).await?;

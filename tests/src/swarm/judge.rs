@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail, ensure};
 
 use crate::harness::Server;
-use crate::harness::postgres::SUPERUSER;
+use crate::harness::managed::OWN_SUPERUSER;
 use crate::scenario::Scenario;
 use crate::switching::Side;
 
@@ -19,7 +19,8 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
     let mut counts = BTreeMap::<String, [u32; 2]>::new();
     for (at, side) in [Side::Old, Side::New].into_iter().enumerate() {
         let server = scenario.leader(side);
-        let target = format!("host={} port={} user={SUPERUSER}", server.socket_dir.display(), server.port);
+        let target =
+            format!("host={} port={} user={}", server.socket_dir.display(), server.port, server.superuser);
         let program = scenario.leader(Side::New).bin_dir.join("pg_dumpall");
         let dump = scenario
             .fleet
@@ -29,6 +30,9 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
         let mut lines = lines(&dump);
         if scenario.fleet.file.old_version < 14 {
             describe_public_schemas(server, &mut lines).await?;
+        }
+        if scenario.fleet.old.options.is_managed {
+            lines = lines.into_iter().filter_map(of_application).collect();
         }
         for line in lines {
             counts.entry(line).or_default()[at] += 1;
@@ -41,6 +45,12 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
     );
     ensure!(differing.is_empty(), "the dumps differ:\n{}", differing.join("\n"));
     Ok(())
+}
+
+/// Omits the provider's objects, the fence, and the salts of passwords that the operator has supplied.
+fn of_application(line: String) -> Option<String> {
+    let others = ["\"rds", &format!("\"{OWN_SUPERUSER}\""), " ON DATABASE \"", "\"pg_catalog\".\"pg_"];
+    (!others.iter().any(|text| line.contains(text))).then(|| line.split(" PASSWORD '").take(1).collect())
 }
 
 /// Replaces the lines about schema `public` in new databases by their effect, for versions without `pg_database_owner`.

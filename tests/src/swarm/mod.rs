@@ -47,7 +47,7 @@ struct Run {
 /// An error names the seed and its choices.
 pub async fn run(seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let choices = Choices::draw(&mut rng);
+    let choices = Choices::draw(seed, &mut rng);
     let title = format!("seed {seed}: {choices:?}");
     let mut run = Run::begin(choices, rng).await.context(title.clone())?;
     run.say(&title);
@@ -112,7 +112,12 @@ impl Run {
             judge::require_intact(self.scenario.leader(Side::New)).await?;
         } else {
             self.command(&["cancel", "--yes", "--wait"]).await?;
-            self.scenario.nothing_of_the_new_cluster()?;
+            match self.scenario.leader(Side::New) {
+                new if new.is_managed() => {
+                    ensure!(new.connect(application::DATABASE).await.is_err(), "a database is left")
+                }
+                _ => self.scenario.nothing_of_the_new_cluster()?,
+            }
         }
         judge::require_intact(self.scenario.leader(Side::Old)).await?;
         self.scenario.nothing_is_left(self.writer).await
@@ -167,7 +172,7 @@ impl Run {
         writer
             .execute(
                 application::DATABASE,
-                &format!("CREATE ROLE {name}; GRANT SELECT ON swarm.small TO {name}"),
+                &format!("CREATE ROLE {name}; SET ROLE app; GRANT SELECT ON swarm.small TO {name}"),
             )
             .await?;
         if self.choices.has_new_databases && self.rng.random_ratio(1, 4) {
