@@ -11,6 +11,7 @@ use pgleap_system::program::Program;
 
 use crate::LocalHost;
 use crate::libpq::Parameters;
+use crate::sql::{ident, literal};
 
 /// A condition on a row of `pg_database`: it belongs to a superuser, as whom the session cannot act. It never holds in a
 /// superuser's session.
@@ -40,12 +41,53 @@ macro_rules! is_providers_extension {
     };
 }
 
+/// A condition on a row of `pg_namespace`, which has no alias: a superuser owns it, and it contains nothing of users. It
+/// never holds in a superuser's session.
+#[macro_export]
+macro_rules! is_providers_schema {
+    () => {
+        concat!(
+            "CASE WHEN pg_namespace.oid >= 16384 AND NOT pg_has_role(nspowner, 'USAGE') \
+               AND nspowner IN (SELECT r.oid FROM pg_roles r WHERE r.rolsuper) \
+             THEN NOT EXISTS (SELECT FROM pg_depend d JOIN pg_shdepend s USING (classid, objid) \
+                 WHERE d.refclassid = pg_namespace.tableoid AND d.refobjid = pg_namespace.oid AND s.deptype = 'o' \
+                   AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+                   AND s.refobjid IN (SELECT r.oid FROM pg_roles r WHERE NOT r.rolsuper)) \
+               AND NOT EXISTS (SELECT FROM pg_extension WHERE extnamespace = pg_namespace.oid AND NOT ",
+            $crate::is_providers_extension!(),
+            ") ELSE false END"
+        )
+    };
+}
+
 /// A condition on a row of `pg_roles`: pgleap has created it for an operation, a record or the fence.
 #[macro_export]
 macro_rules! is_pgleaps_role {
     () => {
         "(rolname ~ '^pgleap_([0-9a-f]{6}(_|$)|record_[0-9a-f]{16}$|fence$)')"
     };
+}
+
+/// A statement that gives the login the privileges of a role, unless it has them or the role is missing or predefined.
+/// The login joins only the roles that it needs, because a provider's role can change how its members log in.
+pub fn join(role: &str) -> String {
+    let block = format!(
+        "BEGIN IF (SELECT NOT pg_has_role(oid, 'USAGE') FROM pg_roles WHERE rolname = {} AND oid >= 16384) \
+         THEN GRANT {} TO SESSION_USER; END IF; END",
+        literal(role),
+        ident(role)
+    );
+    format!("DO {}", literal(&block))
+}
+
+/// Makes a statement do nothing if the server lacks what it names, or does not allow it.
+pub fn optional(statement: &str) -> String {
+    let block = format!(
+        "BEGIN EXECUTE {}; EXCEPTION WHEN insufficient_privilege OR undefined_object OR undefined_function \
+           OR undefined_table OR undefined_column OR invalid_schema_name THEN NULL; END",
+        literal(statement)
+    );
+    format!("DO {};", literal(&block))
 }
 
 /// The password of a login, from its password file on this host.

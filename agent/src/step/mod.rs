@@ -67,6 +67,12 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         }
         Kind::TakePort(params) => Box::new(retire::take_port::TakePortStep(params)),
         Kind::CheckConversion(params) => Box::new(copy::CheckConversionStep(params)),
+        Kind::InitCopy(params) if params.node.as_ref().is_some_and(|node| node.is_remote()) => {
+            Box::new(copy::ClaimStep(params))
+        }
+        Kind::CopySchema(params) if params.node.as_ref().is_some_and(|node| node.is_remote()) => {
+            Box::new(copy::RemoteSchemaStep(params))
+        }
         Kind::InitCopy(params) => Box::new(copy::InitCopyStep(params)),
         Kind::CopySchema(params) => Box::new(copy::CopySchemaStep(params)),
         Kind::CopyRows(params) => Box::new(copy::CopyRowsStep(params)),

@@ -52,9 +52,13 @@ pub async fn settings(session: &Session) -> std::result::Result<Vec<Setting>, to
     rows.iter().map(|row| Ok(Setting { name: row.try_get("name")?, value: row.try_get("value")? })).collect()
 }
 
-/// Reads the facts.
+/// Reads the facts. Those of a remote node have no settings and no files.
 pub async fn read(seed: &Node) -> Result<SeedFacts> {
-    let session = sql::connect(seed, "template1").await?;
+    let session = if seed.is_remote() {
+        sql::connect_any(seed).await?
+    } else {
+        sql::connect(seed, "template1").await?
+    };
     let context =
         || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
     // The session's own settings would hide those of the files.
@@ -79,11 +83,11 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
                         (SELECT rolname::text FROM pg_catalog.pg_roles WHERE oid = 10) AS install_user,
                         (SELECT count(*) FROM pg_catalog.pg_database WHERE datallowconn) AS databases,
                         pg_catalog.current_setting('server_version') AS version,
-                        pg_catalog.current_setting('hba_file') AS hba_file,
-                        pg_catalog.current_setting('ident_file') AS ident_file
+                        CASE WHEN $1 THEN '' ELSE pg_catalog.current_setting('hba_file') END AS hba_file,
+                        CASE WHEN $1 THEN '' ELSE pg_catalog.current_setting('ident_file') END AS ident_file
                  FROM pg_catalog.pg_database WHERE datname = 'template0'"
             ),
-            &[],
+            &[&seed.is_remote()],
         )
         .await
         .with_context(context)?;
@@ -94,11 +98,22 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
             format!("{}: unknown locale provider \"{provider}\"", context()),
         )
     })?;
-    let control = control::read(seed, Path::new(&seed.data_dir)).await?;
-    let metadata = std::fs::metadata(&seed.data_dir)
-        .with_context(|| format!("could not access \"{}\"", seed.data_dir))?;
-    let mode = metadata.permissions().mode();
-    let settings = settings(&session).await.with_context(context)?;
+    let (data_checksums, wal_segment_size, mode, settings) = if seed.is_remote() {
+        let sql = "SELECT current_setting('data_checksums')::boolean, pg_size_bytes(current_setting('wal_segment_size'))";
+        let row = session.query_one(sql, &[]).await.with_context(context)?;
+        (row.get(0), row.get::<_, i64>(1).unsigned_abs(), 0, Vec::new())
+    } else {
+        let control = control::read(seed, Path::new(&seed.data_dir)).await?;
+        let metadata = std::fs::metadata(&seed.data_dir)
+            .with_context(|| format!("could not access \"{}\"", seed.data_dir))?;
+        let settings = settings(&session).await.with_context(context)?;
+        (
+            control.data_checksum_version != 0,
+            control.wal_segment_size,
+            metadata.permissions().mode(),
+            settings,
+        )
+    };
     let text = |column: &str| row.try_get::<_, String>(column).with_context(context);
     Ok(SeedFacts {
         version: text("version")?,
@@ -110,8 +125,8 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
             ctype: text("ctype")?,
             locale: row.try_get("locale").with_context(context)?,
             icu_rules: row.try_get("rules").with_context(context)?,
-            data_checksums: control.data_checksum_version != 0,
-            wal_segment_size: control.wal_segment_size,
+            data_checksums,
+            wal_segment_size,
             group_access: mode & 0o050 != 0,
         },
         settings,

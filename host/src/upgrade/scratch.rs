@@ -90,6 +90,16 @@ impl Scratch {
         self.start_with(libraries, "-c autovacuum=off -c max_worker_processes=0").await
     }
 
+    /// Starts the cluster for a plain dump, which is restored in one transaction.
+    pub async fn start_normally(&self, libraries: &str) -> Result<()> {
+        preload::check(&self.node, self.data_dir(), libraries).await?;
+        self.start_with(
+            libraries,
+            "-c autovacuum=off -c max_worker_processes=0 -c max_locks_per_transaction=2048",
+        )
+        .await
+    }
+
     async fn start_with(&self, libraries: &str, options: &str) -> Result<()> {
         let log = self.directory.join("server.log");
         let settings = [

@@ -7,7 +7,7 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 
 /// A password or its verifier. It has no `Debug`, so that no log can contain it.
-pub struct Password(String);
+pub struct Password(pub String);
 
 impl Password {
     /// `None` for a verifier, with which nobody can log in.

@@ -11,10 +11,11 @@ use pgleap_host::upgrade::facts::{self, SeedFacts};
 use pgleap_host::upgrade::initdb::LocaleProvider;
 use pgleap_host::upgrade::settings::{Input, translate};
 use pgleap_host::upgrade::settings_table::FILES;
+use pgleap_postgres::sql::literal;
 use pgleap_postgres::{counters, neighbors, sql};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::locale::Provider;
-use pgleap_proto::traffic::{ConfigurationReply, CopyOptions, Locale, SourceTablespace};
+use pgleap_proto::traffic::{ConfigurationReply, CopyOptions, Locale, SchemaReply, SourceTablespace};
 use pgleap_system::durable;
 use pgleap_system::error::{Result, StepError, WithContext};
 
@@ -40,6 +41,9 @@ const STATEMENTS: &str = "WITH acls(object, acl) AS (SELECT format('TABLESPACE %
 
 /// On the old primary's host.
 pub async fn pack(node: &Node, state_dir: &Path) -> Result<ConfigurationReply> {
+    if node.is_remote() {
+        return super::remote::configuration::pack(node).await;
+    }
     let context = || format!("could not read the configuration of node {}", node.name);
     let (facts, mut files) = (facts::read(node).await?, HashMap::new());
     let rules = tempfile::tempdir_in(state_dir).with_context(context)?;
@@ -149,7 +153,7 @@ pub fn unpack(reply: &ConfigurationReply, options: &CopyOptions, directory: &Pat
 }
 
 /// `LC_COLLATE` and `LC_CTYPE`. Text search and some extensions use the latter with every provider.
-pub fn of_libc(locale: &Locale) -> [&str; 2] {
+fn of_libc(locale: &Locale) -> [&str; 2] {
     match locale.provider() {
         Provider::Libc => [&locale.name, &locale.name],
         _ if locale.name != "C" && locale.encoding.replace('-', "").eq_ignore_ascii_case("utf8") => {
@@ -157,4 +161,23 @@ pub fn of_libc(locale: &Locale) -> [&str; 2] {
         }
         _ => ["C", "C"],
     }
+}
+
+/// The options of `CREATE DATABASE` for a chosen locale.
+pub fn database_options(locale: &Locale) -> String {
+    let [collate, ctype] = of_libc(locale).map(literal);
+    let provider = match locale.provider() {
+        Provider::Libc => String::new(),
+        Provider::Icu => format!("LOCALE_PROVIDER icu ICU_LOCALE {}", literal(&locale.name)),
+        Provider::Builtin => format!("LOCALE_PROVIDER builtin BUILTIN_LOCALE {}", literal(&locale.name)),
+    };
+    format!("ENCODING {} LC_COLLATE {collate} LC_CTYPE {ctype} {provider}", literal(&locale.encoding))
+}
+
+/// The options of `CREATE DATABASE` on a server whose `template0` lacks the chosen locale.
+pub fn options_of(dump: &SchemaReply, locale: Option<&Locale>) -> String {
+    locale.map_or_else(
+        || dump.options.clone(),
+        |locale| format!("{} {}", database_options(locale), dump.options_without_locale),
+    )
 }

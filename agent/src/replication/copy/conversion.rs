@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use pgleap_common::units::count;
 use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{self, Session, literal};
@@ -27,7 +28,7 @@ const CHANGES: &str = "SELECT old, new, $2 <> coalesce(j ->> 'datlocprovider', '
 const SIZES: &str = "SELECT coalesce(sum(bytes), 0)::bigint, coalesce(max(bytes), 0) FROM pg_class c \
     LEFT JOIN pg_class toast ON toast.oid = c.reltoastrelid, \
     CAST(greatest((c.relpages::bigint + coalesce(toast.relpages, 0)) * current_setting('block_size')::int, \
-      (pg_stat_file(pg_relation_filepath(c.oid), true)).size) AS bigint) AS bytes \
+      FILE_SIZE) AS bigint) AS bytes \
     WHERE c.oid >= 16384 AND c.relkind IN ('r', 'm') AND c.relpersistence = 'p'";
 
 /// Rows are read only until `limit`.
@@ -44,7 +45,9 @@ pub async fn inspect(
     let changes = session.query_one(CHANGES, &[&encoding, &name]).await.with_context(context)?;
     let (old, new, has_other_locale): (&str, &str, bool) =
         (changes.get(0), changes.get(1), changes.get::<_, Option<bool>>(2) == Some(true));
-    let sizes = session.query_one(SIZES, &[]).await.with_context(context)?;
+    let file_size =
+        if node.is_remote() { "0" } else { "(pg_stat_file(pg_relation_filepath(c.oid), true)).size" };
+    let sizes = session.query_one(&SIZES.replace("FILE_SIZE", file_size), &[]).await.with_context(context)?;
     let [table_bytes, largest_table_bytes] = [0, 1].map(|at| sizes.get::<_, i64>(at).unsigned_abs());
     let is_widened = old != new && !["UTF8", "SQL_ASCII"].contains(&old);
     let mut facts = CopyFacts {
@@ -81,6 +84,7 @@ pub async fn inspect(
             }
             _ if facts.is_partial => continue,
             // COPY of a table runs no code of its owner.
+            "values" if node.is_remote() => download(&session, &object, &timeout, new).await.map(|()| 0),
             "values" => session
                 .batch_execute(&format!(
                     "{timeout}; COPY {object} TO '/dev/null' (ENCODING {})",
@@ -109,6 +113,13 @@ pub async fn inspect(
         facts.is_partial |= limit.is_some_and(Wait::is_over);
     }
     Ok(facts)
+}
+
+/// A remote node cannot write to a file. With row security, `COPY` would run the policies' code.
+async fn download(session: &Session, table: &str, timeout: &str, encoding: &str) -> Result<(), Error> {
+    session.batch_execute(&format!("{timeout}; SET row_security = off")).await?;
+    let rows = session.copy_out(&format!("COPY {table} TO STDOUT (ENCODING {})", literal(encoding))).await?;
+    rows.try_for_each(|_| std::future::ready(Ok(()))).await
 }
 
 async fn unconvertible_objects(session: &Session, encoding: &str) -> Result<Vec<String>, Error> {

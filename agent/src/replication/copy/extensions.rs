@@ -49,7 +49,9 @@ impl Extension {
 
 /// The publisher's extensions and their members, as JSON.
 pub(super) async fn list(session: &Session) -> Result<String> {
-    let row = session.query_one(include_str!("extensions.sql"), &[]).await;
+    let sql =
+        concat!(include_str!("extensions.sql"), "WHERE NOT ", pgleap_postgres::is_providers_extension!());
+    let row = session.query_one(sql, &[]).await;
     Ok(row.with_context(|| "could not list the extensions")?.get(0))
 }
 

@@ -61,13 +61,13 @@ impl Wave<'_> {
         session.batch_execute("BEGIN").await.map_err(failure)?;
         copy_batch(link, &session, self.target.database, oids, Evidence::Unused).await?;
         session.batch_execute("COMMIT").await.map_err(failure)?;
-        let size = session
-            .query_one(
-                "SELECT coalesce(sum(length(data)), 0) FROM pg_largeobject WHERE loid = ANY ($1)",
-                &[&oids],
-            )
-            .await
-            .map_err(failure)?;
+        let size = if session.is_remote() {
+            "SELECT coalesce(sum(lo_lseek64(lo_open(oid, x'40000'::int), 0, 2)), 0)::bigint \
+             FROM pg_largeobject_metadata WHERE oid = ANY ($1)"
+        } else {
+            "SELECT coalesce(sum(length(data)), 0) FROM pg_largeobject WHERE loid = ANY ($1)"
+        };
+        let size = session.query_one(size, &[&oids]).await.map_err(failure)?;
         self.target.release(session);
         self.meter.pass(size.get::<_, i64>(0).unsigned_abs()).await;
         Ok(())

@@ -10,6 +10,7 @@
 //! | | `wave.rs`, `wave_table.rs`, `large_objects.rs` | loads and indexes |
 //! | | `target.rs`, `target*.sql` | the state of the copy, which is in the database |
 //! | | `meter.rs` | progress and rate limit |
+//! | both | `remote/` | what differs for a node without an agent |
 
 pub(crate) mod configuration;
 pub(crate) mod conversion;
@@ -18,6 +19,7 @@ pub(crate) mod large_objects;
 pub(crate) mod meter;
 pub(crate) mod publisher;
 pub(crate) mod reader;
+pub(crate) mod remote;
 pub mod schema;
 mod script;
 pub(crate) mod snapshot;

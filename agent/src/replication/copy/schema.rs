@@ -32,7 +32,10 @@ pub(crate) const LOCALE: &str = "SELECT concat_ws(' ', format('ENCODING %L LC_CO
       jsonb_extract_path_text(j, 'datlocprovider') AS provider, \
       quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) AS locale WHERE datname = current_database()";
 
-const OTHER_OPTIONS: &str = "SELECT format('TABLESPACE %I IS_TEMPLATE %s', spcname, datistemplate::text) \
+/// Naming the template's tablespace would need a privilege. `$1`: the tablespaces are the provider's.
+const OTHER_OPTIONS: &str = "SELECT 'IS_TEMPLATE ' || datistemplate || CASE \
+      WHEN $1 OR t.oid = 1663 AND t.oid = (SELECT dattablespace FROM pg_database WHERE datname = 'template0') THEN '' \
+      ELSE format(' TABLESPACE %I', spcname) END \
     FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace WHERE datname = current_database()";
 
 /// The relations that may have rows, with their sizes.
@@ -207,7 +210,8 @@ async fn describe(
 ) -> Result<SchemaReply> {
     let context = || "could not read the catalogs";
     let locale = session.query_one(LOCALE, &[&wanted.major.cast_signed()]).await.with_context(context)?;
-    let others: String = session.query_one(OTHER_OPTIONS, &[]).await.with_context(context)?.get(0);
+    let others: String =
+        session.query_one(OTHER_OPTIONS, &[&node.is_remote()]).await.with_context(context)?.get(0);
     let (statements, extensions) = if wanted.is_supplement {
         (String::new(), String::new())
     } else {
@@ -228,12 +232,16 @@ async fn describe(
 
 /// Adds what a plain dump needs to give the same schema on version `major`.
 async fn adapt(session: &Session, mut statements: String, major: u32) -> Result<String> {
+    if session.is_remote() {
+        statements = super::remote::provider::filter(session, &statements).await?;
+    } else {
+        statements.insert_str(0, public_schema(session.version().0, major));
+    }
     let orders = session.query_one(include_str!("column_orders.sql"), &[]).await;
     if let Some(orders) = orders.with_context(|| "could not read the catalogs")?.get::<_, Option<&str>>(0) {
         let reorder = include_str!("reorder_columns.sql").replace("{orders}", &literal(orders));
         statements = format!("{reorder}{statements}DROP EVENT TRIGGER pgleap_reorder_columns;");
     }
-    statements.insert_str(0, public_schema(session.version().0, major));
     if !PgVersion(major).has(Feature::DatabaseOwnerRole) {
         let owner =
             session.query_opt(PUBLIC_OWNER, &[]).await.with_context(|| "could not read the catalogs")?;
@@ -263,7 +271,7 @@ fn public_schema(publisher: u32, subscriber: u32) -> &'static str {
     }
 }
 
-/// Restores a schema into an empty database, in one transaction.
+/// Restores a schema into an empty database. A local node does that in one transaction.
 pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()> {
     let session = globals::for_changes(sql::connect(node, database).await?).await?;
     let context = || format!("could not restore the schema on node {}", node.name);
@@ -271,6 +279,9 @@ pub async fn restore(node: &Node, database: &str, statements: &str) -> Result<()
         // The schema comparison reads this label.
         let key = "SELECT 'public owner ' || oid FROM pg_database WHERE datname = current_database()";
         labels::put(&session, session.query_one(key, &[]).await.with_context(context)?.get(0), &true).await?;
+    }
+    if node.is_remote() {
+        return super::remote::restore::schema(&session, statements).await.with_context(context);
     }
     restore::schema(&session, statements).await.with_context(context)
 }

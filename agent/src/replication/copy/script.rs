@@ -49,13 +49,16 @@ pub(super) async fn dump(
     let file = || tempfile::NamedTempFile::new_in(state_dir).with_context(context);
     let files = [file()?, file()?, file()?, file()?];
     let [plain, binary, list, output] = files.each_ref().map(|file| file.path().display().to_string());
-    let source = (node, database, session.client_encoding());
+    let options = super::remote::provider::dump_options(session).await?;
+    let source = (node, database, session.client_encoding(), &options[..]);
     let mut entries = write_archive(source, Mode::Plain, &plain).await?;
     if !wanted.added_members.is_empty() {
         let all = write_archive(source, Mode::BinaryUpgrade, &binary).await?;
         entries = with_members(&entries, &all, wanted.added_members);
     }
-    entries.retain(|entry| !entry.object.contains(wanted.tag));
+    entries.retain(|entry| {
+        !entry.object.contains(wanted.tag) && !(node.is_remote() && entry.object.contains("pgleap_fence"))
+    });
 
     let extension = |entry: &Entry| extensions.iter().find(|one| one.id == entry.id());
     let runs =
@@ -71,7 +74,9 @@ pub(super) async fn dump(
         std::fs::write(&list, numbers).with_context(context)?;
         let archive = if first.mode == Mode::Plain { &plain } else { &binary };
         // Before 11.6, `-f -` names a file rather than the standard output.
-        let restore = remote::client_program(node, "pg_restore").args(for_subscriber);
+        let restore = remote::client_program(node, "pg_restore")
+            .args(for_subscriber)
+            .args(node.is_remote().then_some("--no-tablespaces"));
         restore.args(["--schema-only", "--use-list", &list, "-f", &output, archive]).run().await?;
         let text =
             tokio::fs::read(&output).await.with_context(|| "could not read the output of pg_restore")?;
@@ -82,14 +87,14 @@ pub(super) async fn dump(
 }
 
 async fn write_archive(
-    (node, database, encoding): (&Node, &str, &str),
+    (node, database, encoding, options): (&Node, &str, &str, &[String]),
     mode: Mode,
     file: &str,
 ) -> Result<Vec<Entry>> {
     let dump =
         remote::pg_dump(node, database).args((mode == Mode::BinaryUpgrade).then_some("--binary-upgrade"));
     let dump = dump.args(["--schema-only", "--encoding", encoding, "--no-sync", "--lock-wait-timeout=10s"]);
-    dump.args(["-f", file]).run().await?;
+    dump.args(options.iter().map(String::as_str)).args(["-f", file]).run().await?;
     let list =
         remote::client_program(node, "pg_restore").args(["--list", "--verbose", file]).run().await?.stdout;
     let mut entries = Vec::<Entry>::new();
@@ -164,7 +169,7 @@ fn without_files(mut script: &str) -> String {
 
 /// That of a comment, of quoted text, or else of one character. `pg_dump` quotes every name, and escapes a quote only
 /// by doubling it.
-fn token_length(script: &str) -> usize {
+pub(super) fn token_length(script: &str) -> usize {
     let tag = script.strip_prefix('$').map(|rest| rest.trim_start_matches(['_', 'X']));
     let (start, end) = match tag {
         Some(rest) if rest.starts_with('$') => {

@@ -24,7 +24,7 @@ BEGIN
         SELECT tableoid, oid, concat(polname, pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))
         FROM pg_policy
         UNION ALL SELECT tableoid, oid, concat(srvname, srvoptions) FROM pg_foreign_server
-        UNION ALL SELECT tableoid, oid, umoptions::text FROM pg_user_mapping
+        UNION ALL SELECT 'pg_user_mapping'::regclass, umid, umoptions::text FROM pg_user_mappings
         UNION ALL SELECT 'pg_class'::regclass, ftrelid, ftoptions::text FROM pg_foreign_table
       ) AS definitions
       WHERE definitions.oid >= 16384

@@ -64,7 +64,10 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
     let _saving = SAVING.lock().await;
     // An older record would be wrong from now on.
     remove(state_dir, operation, state, node)?;
-    let sql = "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+    let sql = concat!(
+        "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT ",
+        pgleap_postgres::is_providers_database!()
+    );
     let rows = sql::connect_any(node)
         .await?
         .query(sql, &[])

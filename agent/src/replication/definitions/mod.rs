@@ -13,6 +13,7 @@ mod maintained;
 mod plain;
 mod queries;
 mod recent;
+mod remote;
 mod resynchronized;
 
 use std::collections::{BTreeMap, HashSet};
@@ -92,13 +93,16 @@ async fn read_with(node: &Node, databases: &[String], salt: &str, more: &[Query]
     let session = connect(node, None).await?;
     let mut all = Definitions::new();
     read_all(&session, "", &OF_SERVER, &[], &mut all).await?;
-    if !salt.is_empty() {
+    if !salt.is_empty() && !node.is_remote() {
         read_all(&session, "", &PASSWORDS, &[&salt], &mut all).await?;
     }
     for database in databases {
         let session = connect(node, Some(database)).await?;
         read_all(&session, database, &IN_DATABASE, &[], &mut all).await?;
         read_all(&session, database, more, &[], &mut all).await?;
+    }
+    if node.is_remote() {
+        remote::omit_providers(&session, &mut all).await?;
     }
     Ok(all)
 }
@@ -125,8 +129,9 @@ async fn read_all(
     all: &mut Definitions,
 ) -> Result<()> {
     for query in queries {
-        let sql = format!("{} {}", session.expand(SCOPE), session.expand(query.sql));
-        let rows = session.query(&sql, parameters).await;
+        let sql = format!("{} {}", session.expand(SCOPE), session.expand(query.sql))
+            .replace("{labels}", pgleap_postgres::labels::query(session));
+        let rows = session.query(&remote::query(session, sql), parameters).await;
         let rows = rows.with_context(|| {
             let place = if database.is_empty() {
                 "the server".to_owned()
@@ -183,7 +188,7 @@ pub async fn answer(
 ) -> Result<Vec<DefinitionsReply>> {
     let state = request.state();
     let node = required(&request.node, "node")?;
-    let all = if state == State::Now {
+    let mut all = if state == State::Now {
         let key = (node.name.clone(), request.salt.clone());
         match recent.take(&key).filter(|_| !request.objects.is_empty()) {
             Some(known) => known,
@@ -202,6 +207,9 @@ pub async fn answer(
         };
         kept
     };
+    if !request.logins.is_empty() {
+        remote::omit_unshared(&mut all, &request.logins);
+    }
     let wanted: HashSet<Object> = request.objects.into_iter().map(Object::from).collect();
     let databases: HashSet<String> = request.databases.into_iter().chain([String::new()]).collect();
     let resynchronized = match state {

@@ -44,7 +44,7 @@ pub(super) const IN_DATABASE: [Query; 27] = [
         what: "schemas",
         aspects: &["owner", "comment"],
         sql: "SELECT 'schema', '', n.nspname, '', '', '', 'OWNER TO ' || coalesce(
-  (SELECT 'pg_database_owner'::text FROM pg_database d JOIN pg_shseclabel ON provider = 'pgleap public owner ' || d.oid
+  (SELECT 'pg_database_owner'::text FROM pg_database d JOIN ({labels}) AS record ON key = 'public owner ' || d.oid
    WHERE datname = current_database() AND datdba = n.nspowner AND n.nspname = 'public'), pg_get_userbyid(n.nspowner)),
   'COMMENT ' || quote_literal(obj_description(n.oid, 'pg_namespace')) FROM n",
     },
@@ -367,7 +367,7 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_ts_dict'::regclass AND e.o
 FROM pg_foreign_server s JOIN pg_foreign_data_wrapper w ON w.oid = s.srvfdw
 UNION ALL SELECT 'user mapping', '', CASE m.umuser WHEN 0 THEN 'public' ELSE pg_get_userbyid(m.umuser) END, \
 ' SERVER ' || s.srvname, '', '', ''
-FROM pg_user_mapping m JOIN pg_foreign_server s ON s.oid = m.umserver",
+FROM pg_user_mappings m JOIN pg_foreign_server s ON s.oid = m.srvid",
     },
     Query {
         what: "publications",

@@ -144,7 +144,9 @@ pub fn forget_node(state_dir: &Path, operation: &str, node: &Node) -> Result<()>
 
 /// Removes the records of an operation that is over.
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
-    records::forget::<Initial>(state_dir, operation).and(records::forget::<Progress>(state_dir, operation))
+    records::forget::<Initial>(state_dir, operation)
+        .and(records::forget::<super::Claim>(state_dir, operation))
+        .and(records::forget::<Progress>(state_dir, operation))
 }
 
 #[cfg(test)]

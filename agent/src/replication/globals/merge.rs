@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use pgleap_host::upgrade::altered_settings::Change;
 
+use super::remote::{self, Rule};
 use super::state::{Key, Property, Snapshot, State, Value};
 use super::statements;
 
@@ -50,20 +51,33 @@ pub fn merge(
         if key.roles().any(|role| postponed.contains(role)) || names_postponed(was) || names_postponed(now) {
             continue;
         }
-        if needs_nothing(&key, was, theirs, ours) {
+        let rule = remote::rule(&key, publisher, own);
+        if rule == Rule::Ignore {
+            continue;
+        }
+        if rule != Rule::Overwrite && needs_nothing(&key, was, theirs, ours) {
             settled.push(key);
+            continue;
+        }
+        if let Rule::Join(role) = &rule {
+            actions.push((key, Action::Run(pgleap_postgres::remote::join(role))));
             continue;
         }
         let action = match &key {
             Key::System(name) => {
                 Action::AlterSystem(Change { name: name.clone(), was: text(was), now: text(now) })
             }
-            Key::Property(..) | Key::Setting { .. } | Key::DatabaseLimit(_) if ours.get(&key) != was => {
+            Key::Property(..) | Key::Setting { .. } | Key::DatabaseLimit(_)
+                if rule == Rule::Usual && ours.get(&key) != was =>
+            {
                 Action::Keep
             }
             // Grants and owners always follow a change, so that no role keeps what the publisher took from
             // it.
-            _ => Action::Run(statements::change(&key, base, publisher, own).join("; ")),
+            _ => {
+                let change = statements::change(&key, base, publisher, own);
+                Action::Run([remote::preparations(&key, publisher, own), change].concat().join("; "))
+            }
         };
         actions.push((key, action));
     }

@@ -10,9 +10,11 @@
 //! | `publisher.rs`, `link.rs`, `subscriber.rs` | serving a pull; pulling; applying the merge |
 //! | `problem.rs` | changes that were not applied, as `status` shows them |
 //! | `user_mappings.rs` | options of user mappings, which may contain passwords |
+//! | `remote.rs`, `verifiers.rs`, `claim.rs` | what differs if a node is remote; its passwords; its state before the copy |
 //! | `legacy.rs` | operations that still replicate through the table `shared` |
 
 mod base;
+mod claim;
 mod copy;
 pub(crate) mod legacy;
 mod link;
@@ -20,18 +22,21 @@ mod merge;
 mod problem;
 pub(crate) mod publisher;
 mod read;
+mod remote;
 mod renames;
 mod state;
 mod statements;
 mod subscriber;
 pub mod user_mappings;
+mod verifiers;
 mod versions;
 
 pub use base::record_initial_state;
 pub(crate) use base::{
     forget, forget_base, forget_database, forget_node, record_copied_state, record_first_state,
 };
-pub(crate) use copy::copy;
+pub(crate) use claim::{Claim, FoundDatabase};
+pub(crate) use copy::{copy, copy_for_rehearsal, copy_to_remote};
 pub(crate) use link::Link;
 pub use link::peer_is_current;
 pub use problem::Problem;

@@ -1,8 +1,10 @@
 //! Reads the global objects of a server, and opens sessions that may handle secrets.
 
+use pgleap_host::fence::remote::unfenced;
 use pgleap_host::upgrade::altered_settings::translated;
 use pgleap_postgres::Server;
 use pgleap_postgres::lease::lease_any;
+use pgleap_postgres::remote::optional;
 use pgleap_postgres::setting_syntax;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
@@ -12,17 +14,32 @@ use tokio_postgres::types::Json;
 use super::state::{Key, Property, Snapshot, Value};
 
 /// Keeps the text of statements, which may contain secrets, out of the server log and the statistics views.
+const UNLOGGED: [&str; 7] = [
+    "SET log_statement = none;",
+    "SET log_min_error_statement = panic;",
+    "SET log_min_duration_statement = -1;",
+    "SELECT set_config(name, off, false) \
+     FROM (VALUES ('log_min_duration_sample', '-1'), ('log_transaction_sample_rate', '0')) AS s(name, off) \
+     WHERE current_setting(name, true) IS NOT NULL;",
+    "SET track_activities = off;",
+    "SET pg_stat_statements.track = 'none';",
+    "SET pgaudit.log = 'none';",
+];
+
 /// A statement waits only briefly for a lock or a standby, because it is retried.
-const FOR_CHANGES: &str = "SET log_statement = none; SET log_min_error_statement = panic; \
-    SET log_min_duration_statement = -1; SELECT set_config(name, off, false) \
-    FROM (VALUES ('log_min_duration_sample', '-1'), ('log_transaction_sample_rate', '0')) AS s(name, off) \
-    WHERE current_setting(name, true) IS NOT NULL; \
-    SET track_activities = off; SET pg_stat_statements.track = 'none'; SET pgaudit.log = 'none'; \
-    SET synchronous_commit = local; SET lock_timeout = '500ms'; SET statement_timeout = '10s'";
+const FOR_CHANGES: &str =
+    "SET synchronous_commit = local; SET lock_timeout = '500ms'; SET statement_timeout = '10s'";
+
+const LOCAL_SOURCES: [&str; 2] = ["pg_authid WHERE true", "pg_database WHERE true"];
+const REMOTE_SOURCES: [&str; 2] = [
+    concat!("pg_roles WHERE NOT ", pgleap_postgres::is_pgleaps_role!()),
+    concat!("pg_database WHERE NOT ", pgleap_postgres::is_providers_database!()),
+];
 
 /// Prepares a session for [`snapshot`] and for statements that contain secrets.
 pub async fn for_changes(session: Session) -> Result<Session> {
-    let settings = format!("{}; {FOR_CHANGES}", sql::PRINTED_ALIKE);
+    let unlogged = if session.is_remote() { UNLOGGED.map(optional).concat() } else { UNLOGGED.concat() };
+    let settings = format!("{}; {unlogged} {FOR_CHANGES}", sql::PRINTED_ALIKE);
     session
         .batch_execute(&settings)
         .await
@@ -41,19 +58,19 @@ pub async fn snapshot_of(node: &Node) -> Result<Snapshot> {
 /// The session must have the settings [`sql::PRINTED_ALIKE`].
 pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
     let context = || format!("could not read the roles and settings of node {}", node.name);
-    let mut snapshot = Snapshot { major: node.major, ..Snapshot::default() };
-    let mut rows = session.fetch(include_str!("read.sql"), &[]).await.with_context(context)?;
+    let mut snapshot = Snapshot { major: node.major, login: node.superuser.clone(), ..Snapshot::default() };
+    let [roles, databases] = if node.is_remote() { REMOTE_SOURCES } else { LOCAL_SOURCES };
+    let sql = include_str!("read.sql").replace("{roles}", roles).replace("{databases}", databases);
+    let mut rows = session.fetch(&unfenced(session, &sql), &[]).await.with_context(context)?;
     // This makes the server parse all its configuration files, which takes as long as the rest.
-    let file = std::fs::read_to_string(node.local_host()?.data_dir().join("postgresql.auto.conf"));
-    if !file.is_ok_and(|text| {
-        text.lines().all(|line| line.is_empty() || line.starts_with('#') || line.starts_with("primary_"))
-    }) {
+    if !node.is_remote() && may_be_altered(node.local_host()?.data_dir()) {
         rows.extend(session.fetch(include_str!("read_system.sql"), &[]).await.with_context(context)?);
     }
     for row in rows {
         let Json(mut key) = row.try_get(0).with_context(context)?;
         let Json(mut value) = row.try_get(1).with_context(context)?;
         match (&mut key, &value) {
+            (Key::Property(_, Property::Password), _) if node.is_remote() => continue,
             (Key::Property(role, Property::Password), Value::Text(verifier)) => {
                 snapshot.verifiers.insert(role.clone(), verifier.clone());
                 value = Value::Digest(blake3::hash(verifier.as_bytes()).to_string());
@@ -72,5 +89,14 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
         }
         snapshot.state.insert(key, value);
     }
+    if node.is_remote() {
+        super::remote::complete(session, node, &mut snapshot).await.with_context(context)?;
+    }
     Ok(snapshot)
+}
+
+fn may_be_altered(data_dir: &std::path::Path) -> bool {
+    !std::fs::read_to_string(data_dir.join("postgresql.auto.conf")).is_ok_and(|text| {
+        text.lines().all(|line| line.is_empty() || line.starts_with('#') || line.starts_with("primary_"))
+    })
 }

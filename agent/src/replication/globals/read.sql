@@ -3,11 +3,11 @@
 WITH roles AS (
   SELECT oid, rolname, rolbypassrls, rolcanlogin, rolconnlimit, rolcreatedb, rolcreaterole, rolinherit, rolpassword,
     rolreplication, rolsuper, rolvaliduntil
-  FROM pg_authid WHERE rolname !~ '^pgleap_[0-9a-f]{6}(_|$)'
+  FROM {roles} AND rolname !~ '^pgleap_[0-9a-f]{6}(_|$)'
 ),
 users AS (SELECT * FROM roles WHERE rolname !~ '^pg_'),
 databases AS (
-  SELECT oid, datname, datacl, datconnlimit, datdba FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2
+  SELECT oid, datname, datacl, datconnlimit, datdba FROM {databases} AND datname <> 'template0' AND datconnlimit <> -2
 )
 SELECT json_build_object('Role', rolname), json_build_object('Oid', oid::bigint), NULL::text[]
 FROM users
@@ -61,8 +61,8 @@ SELECT json_build_object(
     'DatabasePrivilege', json_build_object('database', datname, 'grantee', r.rolname, 'privilege', a.privilege_type)),
   json_build_object('Privilege', json_build_object('grantable', bool_or(a.is_grantable))),
   array_agg(pg_get_userbyid(a.grantor)::text) FILTER (WHERE a.grantor <> datdba)
-FROM databases
-  CROSS JOIN aclexplode(coalesce(datacl, acldefault('d', datdba))) AS a
+FROM databases d
+  CROSS JOIN aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) AS a
   LEFT JOIN roles r ON r.oid = a.grantee
 WHERE a.grantee = 0 OR r.oid IS NOT NULL
 GROUP BY datname, r.rolname, a.privilege_type

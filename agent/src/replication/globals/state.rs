@@ -1,7 +1,7 @@
 //! The global objects of a server as a map. A property that has its default value has no entry, so a
 //! role made by a plain `CREATE ROLE` has only its [`Key::Role`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use pgleap_common::statements::ddl::PLACEHOLDER_ROLE;
@@ -218,4 +218,16 @@ pub struct Snapshot {
     /// Who has granted a membership (from PostgreSQL 16 on) or a privilege (unless it was the owner).
     #[serde(skip)]
     pub grantors: BTreeMap<Key, Vec<String>>,
+    /// The role as which the agent connects.
+    #[serde(default)]
+    pub login: String,
+    /// See [`pgleap_proto::node::Node::is_remote`].
+    #[serde(default)]
+    pub is_remote: bool,
+    /// The provider's roles. The state has only users' memberships in them.
+    #[serde(default)]
+    pub provided: BTreeSet<String>,
+    /// Why the file with the passwords could not be read.
+    #[serde(default)]
+    pub password_error: Option<String>,
 }

@@ -25,7 +25,7 @@ use super::merge::{Action, merge};
 use super::problem::Problem;
 use super::renames::{self, Renames};
 use super::state::{Key, Property, Snapshot, State};
-use super::{Mode, legacy, read, versions};
+use super::{Claim, Mode, legacy, read, remote, versions};
 
 /// How a statement fails if replayed DDL creates or renames the same role at the same time. "tuple concurrently
 /// updated" is an internal error.
@@ -165,6 +165,25 @@ impl Subscriber {
         }
 
         let own = read::snapshot(&self.session, &self.node).await?;
+        if let Some(state) = remote::with_own_login(&publisher.state, &publisher, &own) {
+            publisher.state = state;
+        }
+        if let Some(initial) = &mut initial
+            && let Some(state) = remote::with_own_login(&initial.state, &publisher, &own)
+        {
+            initial.state = state;
+        }
+        problems.extend(publisher.password_error.clone().map(Problem::unknown));
+        if self.node.is_remote() {
+            Claim::extend(
+                &self.state_dir,
+                &self.cluster,
+                (&self.node, &self.session),
+                &publisher.state,
+                &own.state,
+            )
+            .await?;
+        }
         let mut progress =
             Progress::resume(known.clone(), initial, (&publisher.state, &own.state), &self.logins);
         problems.extend(versions::wider_attributes(
@@ -249,7 +268,9 @@ impl Merging<'_> {
     /// Runs statements in one transaction. If the server refuses, that is a problem of `key`. A conflict
     /// blocks a switchover only in the last pass or if it persists, because the next merge normally succeeds.
     async fn run(&mut self, key: &Key, statements: &str) -> Result<bool> {
-        let Err(error) = self.subscriber.session.execute_shared(statements).await else { return Ok(true) };
+        let Err(error) = remote::execute(&self.subscriber.session, key, statements).await else {
+            return Ok(true);
+        };
         match error.as_db_error() {
             Some(refusal) if self.pass != Pass::Last && CONFLICTS.contains(refusal.code()) => {
                 self.has_conflict = true;
@@ -322,6 +343,8 @@ impl Merging<'_> {
                     &key,
                     "it was set to another value on the subscriber, which is kept",
                 )),
+                Action::AlterSystem(_) if node.is_remote() => self
+                    .leave(Problem::notice(&key, "only the provider can change the subscriber's parameters")),
                 Action::AlterSystem(change) => {
                     match altered_settings::apply(session, &change, node.major).await? {
                         Outcome::Unchanged => true,

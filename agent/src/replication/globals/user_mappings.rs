@@ -14,10 +14,14 @@ use pgleap_system::error::{Result, StepError, WithContext};
 use super::link::Link;
 use super::read;
 
-/// The user mappings of the session's database.
+/// The user mappings of the session's database, without those whose options a remote node may hide.
 pub(crate) async fn list(session: &Session) -> Result<Vec<UserMapping>> {
-    let sql = "SELECT srvname::text, usename::text, coalesce(umoptions, '{}') FROM pg_user_mappings";
-    let rows = session.fetch(sql, &[]).await.with_context(|| "could not list the user mappings")?;
+    let sql = "SELECT srvname::text, usename::text, coalesce(umoptions, '{}') FROM pg_user_mappings \
+        WHERE NOT $1 OR umoptions IS NOT NULL OR umuser = 0";
+    let rows = session
+        .fetch(sql, &[&session.is_remote()])
+        .await
+        .with_context(|| "could not list the user mappings")?;
     Ok(rows
         .iter()
         .map(|row| UserMapping { server: row.get(0), role: row.get(1), options: row.get(2) })

@@ -9,7 +9,7 @@ use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result, WithContext, required};
 
 use super::Request;
-use crate::replication::copy::configuration;
+use crate::replication::copy::{configuration, remote};
 use crate::step::{Probe, Step, verify_by_probe, with_program_code};
 
 pub struct InitCopyStep(pub LogicalCopy);
@@ -32,6 +32,11 @@ impl Step for InitCopyStep {
         let files = tempfile::tempdir_in(&cx.config.state_dir)
             .with_context(|| "could not create a temporary directory")?;
         let mut facts = configuration::unpack(&reply, required(&self.0.options, "options")?, files.path())?;
+        let mut old = source.node.clone();
+        if old.is_remote() {
+            remote::configuration::complete(&mut facts, node)?;
+            old.data_dir = files.path().display().to_string();
+        }
         facts.origin.data_checksums |= self.0.enable_checksums;
         let mut marker = new_dir::claim(cx, node, initdb::options(&facts.origin, node.major))?;
         let staging = new_dir::initdb(cx, node, &marker)
@@ -40,7 +45,7 @@ impl Step for InitCopyStep {
         let context = || format!("could not set the counters of node {}", node.name);
         counters::set_xid(node, &staging, reply.next_xid).await.with_context(context)?;
         pgleap_common::failpoint::reach("copy.counters-set").await.with_context(context)?;
-        configure::write(cx, &source.node, node, &facts, &staging).await?;
+        configure::write(cx, &old, node, &facts, &staging).await?;
         new_dir::finish(node, &mut marker)
     }
 

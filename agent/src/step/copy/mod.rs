@@ -3,6 +3,7 @@
 pub(super) mod archive;
 mod check_conversion;
 mod init;
+mod remote;
 mod rows;
 mod schema;
 
@@ -16,6 +17,7 @@ use pgleap_proto::traffic::{Cluster, Leader};
 
 pub use check_conversion::CheckConversionStep;
 pub use init::InitCopyStep;
+pub use remote::{ClaimStep, RemoteSchemaStep};
 pub use rows::CopyRowsStep;
 pub use schema::CopySchemaStep;
 
@@ -79,7 +81,7 @@ impl<'a> Request<'a> {
             node,
             cluster,
             primary: required(&cluster.old_leader, "old_leader")?,
-            data_dir: cx.confine(&node.data_dir)?,
+            data_dir: if node.is_remote() { Path::new("") } else { cx.confine(&node.data_dir)? },
         })
     }
 

@@ -101,7 +101,10 @@ impl Request<'_> {
             }
             dumps.push((name, archive, dump));
         }
-        globals::copy(&link, node).await?;
+        let copied = globals::copy(&link, node).await?;
+        if source.node.is_remote() {
+            copied.add_logins(cx, node, &cluster.new_login).await?;
+        }
         if self.params.schema_source.is_some() {
             self.restart_in(Mode::BinaryUpgrade).await?;
             for (at, (name, archive, dump)) in (0..).zip(&dumps) {
@@ -130,14 +133,23 @@ impl Request<'_> {
         execute(&server, &configuration.statements).await?;
         definitions::keep_copied(cx, node, &replicated, old).await?;
         globals::forget_base(&cx.config.state_dir, &cx.operation, node)?;
-        globals::record_copied_state(&cx.config.state_dir, &cx.operation, node).await?;
+        if source.node.is_remote() {
+            copied.record(cx, node)?;
+        } else {
+            globals::record_copied_state(&cx.config.state_dir, &cx.operation, node).await?;
+        }
         marker::write_file(&self.amounts_file(), &amounts)?;
         execute(&server, "CHECKPOINT").await?;
         self.advance(Stage::Copying)
     }
 
     /// The agent of the old primary provides the position, and confirms that no DDL has committed since.
-    async fn dump(&self, name: &str, archive: &Archive<'_>, is_replicated: bool) -> Result<DatabaseDump> {
+    pub(super) async fn dump(
+        &self,
+        name: &str,
+        archive: &Archive<'_>,
+        is_replicated: bool,
+    ) -> Result<DatabaseDump> {
         let (source, tag) = (Source::connect(self.primary, name, &self.cx.tls).await?, &self.cluster.tag);
         let request = SchemaRequest {
             source: Some(source.request()),
@@ -270,7 +282,12 @@ impl Request<'_> {
     }
 
     /// Gives a database what a physical clone has after its promotion, and a disabled subscription.
-    async fn subscribe(&self, slot: &DatabaseSlot, dump: &SchemaReply, old_major: u32) -> Result<Amount> {
+    pub(super) async fn subscribe(
+        &self,
+        slot: &DatabaseSlot,
+        dump: &SchemaReply,
+        old_major: u32,
+    ) -> Result<Amount> {
         let &Request { cx, node, cluster, params, .. } = self;
         let (tag, target, session) = (
             &cluster.tag,
@@ -279,10 +296,12 @@ impl Request<'_> {
         );
         // Replays are verified against the publisher's descriptions, so both need the same functions.
         let version = PgVersion(old_major);
-        target.execute(&identity::create(version, tag).join(";")).await?;
+        let access = ddl::Access::new(node.is_remote(), cluster.has_remote());
+        target.execute(&access.adapt(&identity::create(version, tag).join(";"))).await?;
         identities::let_go(&session, tag, &slot.database, &cx.report).await?;
         let policy = if params.ddl() == DdlPolicy::Refuse { ddl::Policy::Refuse } else { ddl::Policy::Carry };
-        let functions = ddl::create(
+        let functions = ddl::create_with(
+            access,
             version,
             tag,
             [tag, &cluster.reverse_tag],

@@ -18,9 +18,10 @@
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
 //! of what it rehearsed, so that a later step need not rehearse the same schema again.
 //!
-//! A logical copy restores the databases in its own way; see `copy.rs`.
+//! A logical copy restores the databases in its own way; see `copy.rs` and `remote.rs`.
 
 mod copy;
+mod remote;
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -91,13 +92,16 @@ impl Step for RehearseStep {
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
-        Scratch::of(cx, required(&self.params.node, "node")?, "postgres")?.remove(cx).await
+        remote::clean_up(cx, required(&self.params.node, "node")?).await
     }
 }
 
 /// Runs the rehearsal and removes the scratch cluster in any case. Returns the fingerprint of what it
 /// rehearsed, or an empty text if there is none. Does nothing if the fingerprint equals `rehearsed`.
 pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<String> {
+    if let Some(source) = &params.remote_source {
+        return Box::pin(remote::rehearse(cx, params, source)).await.map(|()| String::new());
+    }
     let node = required(&params.node, "node")?;
     let upstream = match &params.primary {
         Some(primary) if archive::is_admitted(cx, node, primary, &params.databases).await => primary,

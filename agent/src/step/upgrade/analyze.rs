@@ -12,7 +12,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{Analyze, Output};
 use pgleap_system::context::Context;
 use pgleap_system::error::required;
-use pgleap_system::error::{Code, Result, WithContext};
+use pgleap_system::error::{Code, Result, WithCode, WithContext};
 use pgleap_system::jobs::JobStatus;
 use pgleap_system::program::Program;
 
@@ -76,6 +76,9 @@ impl Step for AnalyzeStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
+        if node.is_remote() {
+            return by_sql(cx, node, &self.0).await.with_code(Code::AnalyzeFailed);
+        }
         let tables: u64 = tables(node).await?.iter().map(|(_, tables)| tables.len() as u64).sum();
         for run in runs(self.0.old_major, node.major, self.0.stage.is_some()) {
             if cx.jobs.status(run.job)? == JobStatus::Exited(0) {
@@ -106,13 +109,39 @@ impl Step for AnalyzeStep {
     }
 }
 
+/// `vacuumdb` would fail at the provider's databases. `ANALYZE` runs a table's code as its owner.
+async fn by_sql(cx: &Context, node: &Node, params: &Analyze) -> Result<()> {
+    let all = tables(node).await?;
+    let target = if params.stage.is_some() { "SET default_statistics_target = 1" } else { "" };
+    for (done, (database, tables)) in (0..).zip(&all) {
+        cx.report.progress(done, all.len() as u64, "databases", database);
+        let jobs = (params.jobs.max(1) as usize).min(tables.len());
+        let workers = (0..jobs).map(|job| async move {
+            let (session, context) = (sql::connect(node, database).await?, || format!("could not analyze database \"{database}\""));
+            for table in tables.iter().skip(job).step_by(jobs) {
+                let sql = format!(
+                    "{target}; DO $$ BEGIN \
+                       EXECUTE coalesce((SELECT 'ANALYZE ' || oid::regclass FROM pg_class WHERE oid = '{table}'), ''); \
+                     EXCEPTION WHEN undefined_table THEN NULL; END $$"
+                );
+                session.batch_execute(&sql).await.with_context(context)?;
+            }
+            Result::<()>::Ok(())
+        });
+        futures::future::try_join_all(workers).await?;
+    }
+    Ok(())
+}
+
 /// Each database with the relations that `vacuumdb` processes (vacuumdb.c, retrieve_objects), the largest first.
 pub(in crate::step) async fn tables(node: &Node) -> Result<Vec<(String, Vec<u32>)>> {
     let context = || format!("could not list the tables of node {}", node.name);
-    let databases =
-        "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2";
+    let databases = concat!(
+        "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 AND NOT ",
+        pgleap_postgres::is_providers_database!()
+    );
     let relations = "SELECT ARRAY(SELECT oid FROM pg_catalog.pg_class \
-        WHERE relkind IN ('r', 'm') AND relpersistence <> 't' ORDER BY relpages DESC)";
+        WHERE relkind IN ('r', 'm') AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE') ORDER BY relpages DESC)";
     let rows = sql::connect_any(node).await?.query(databases, &[]).await.with_context(context)?;
     let mut all = Vec::new();
     for row in rows {

@@ -2,11 +2,10 @@
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pgleap_host::upgrade::scratch::Scratch;
-use pgleap_postgres::sql::{self, ident, literal};
+use pgleap_postgres::sql::{self, ident};
 use pgleap_postgres::upstream;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::traffic::Locale;
-use pgleap_proto::traffic::locale::Provider;
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, WithCode, WithContext, retry};
@@ -61,7 +60,7 @@ pub(super) async fn rehearse(
     super::write_sample_rows(cx, node, source, old, scratch).await
 }
 
-async fn execute(node: &Node, database: &str, statements: &[String]) -> Result<()> {
+pub(super) async fn execute(node: &Node, database: &str, statements: &[String]) -> Result<()> {
     let session = sql::connect(node, database).await?;
     for statement in statements {
         let ran = session.batch_execute(statement).await;
@@ -82,11 +81,5 @@ async fn options(node: &Node, source: &Conninfo, database: &str, locale: Option<
         )
         .await;
     };
-    let [collate, ctype] = configuration::of_libc(locale).map(literal);
-    let provider = match locale.provider() {
-        Provider::Libc => String::new(),
-        Provider::Icu => format!("LOCALE_PROVIDER icu ICU_LOCALE {}", literal(&locale.name)),
-        Provider::Builtin => format!("LOCALE_PROVIDER builtin BUILTIN_LOCALE {}", literal(&locale.name)),
-    };
-    Ok(format!("ENCODING {} LC_COLLATE {collate} LC_CTYPE {ctype} {provider}", literal(&locale.encoding)))
+    Ok(configuration::database_options(locale))
 }
