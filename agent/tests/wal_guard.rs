@@ -165,6 +165,7 @@ impl Agent {
             action: Some(Action { kind: Some(kind.clone()) }),
             finishing: false,
             guard: Some(WalGuard {
+                budget_bytes: 0,
                 warn_free: percent(60),
                 hold_free: percent(45),
                 release_free: percent(30),

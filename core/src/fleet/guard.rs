@@ -108,6 +108,7 @@ impl GuardSpec {
             warn_free: self.warn_free.message(),
             hold_free: self.hold_free.message(),
             release_free: self.release_free.message(),
+            budget_bytes: 0,
         }
     }
 }

@@ -207,7 +207,7 @@ mod tests {
 
     fn guard() -> WalGuard {
         let percent = |percent| Some(Room { percent, bytes: 0 });
-        WalGuard { warn_free: percent(20), hold_free: percent(10), release_free: percent(5) }
+        WalGuard { warn_free: percent(20), hold_free: percent(10), release_free: percent(5), budget_bytes: 0 }
     }
 
     #[test]
