@@ -36,6 +36,7 @@ fn recovery(released: &ReleasedSlots) -> &'static str {
 /// Why the operation cannot continue after its slots were dropped.
 pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &ReleasedSlots) -> Diagnostic {
     let purpose = match released.xid_age {
+        0 if kept.is_budget => format!("stay within wal_budget ({} of WAL retained)", bytes(released.bytes)),
         0 => format!(
             "keep the disk from filling up ({} of WAL retained, {} free)",
             bytes(released.bytes),
@@ -74,7 +75,11 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
             )
             .with_hint(format!(
                 "Run \"pgleap cancel {cluster}\", {}, and then run \"pgleap start {cluster}\".",
-                recovery(released)
+                if kept.is_budget && released.xid_age == 0 {
+                    "increase wal_budget"
+                } else {
+                    recovery(released)
+                }
             )),
         Side::New => error
             .with_detail("The new cluster is unaffected, but rollback is no longer possible.")
@@ -125,18 +130,25 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
         found.push(problem("slots-released", Code::SlotsReleased, message, next(cluster, writer, released)));
     } else if urgency(kept).1 > 0 && kept.bytes >= kept.free_bytes / MIN_RETAINED_DIVISOR {
         let share = kept.free_bytes * 100 / kept.size_bytes.max(1);
+        let (space, remedy) = if kept.is_budget {
+            ("budget", format!("To release WAL, {remedy}"))
+        } else {
+            ("disk", format!("Free disk space, or {remedy}"))
+        };
         let message = format!(
-            "the WAL disk of {node} has only {} ({share}%) free, and {} of WAL is retained for the \
+            "the WAL {space} of {node} has only {} ({share}%) free, and {} of WAL is retained for the \
              {subscriber} cluster",
             bytes(kept.free_bytes),
             bytes(kept.bytes)
         );
         let limit = if guard.release_free.is_never() {
             "The slots are not dropped before the disk is full, because release_free is 0.".to_owned()
+        } else if kept.is_budget {
+            "Before wal_budget is used up, the agent drops the slots and the operation fails.".to_owned()
         } else {
             format!("At {} free, the agent drops the slots and the operation fails.", guard.release_free)
         };
-        let hint = format!("Free disk space, or {remedy}. {limit}");
+        let hint = format!("{remedy}. {limit}");
         found.push(problem("disk", Code::WalDiskLow, message, hint));
     }
     if kept.vacuum_held_transactions > XID_AGE_WARNING {

@@ -46,9 +46,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The databases of a primary that accepts writes.
 pub async fn list(node: &Node) -> Result<Vec<ListedDatabase>> {
     let session = lease_any(node).await?;
-    let sql = "SELECT datname::text, oid, datallowconn AND NOT datistemplate, \
+    let sql = concat!(
+        "SELECT datname::text, oid, datallowconn AND NOT datistemplate, \
                ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE datoid = d.oid) \
-               FROM pg_database d WHERE datconnlimit <> -2 ORDER BY oid";
+               FROM pg_database d WHERE datconnlimit <> -2 AND NOT ",
+        pgleap_postgres::is_providers_database!(),
+        " ORDER BY oid"
+    );
     let rows = session.fetch(sql, &[]).await.with_context(|| "could not list databases")?;
     check_role(node, &session, true).await?;
     session.release();
@@ -324,7 +328,9 @@ impl<'a> Database<'a> {
     /// Terminates the sessions of a database whose application names match a pattern of `LIKE`.
     async fn disconnect(&self, server: &Session, database: &str, applications: &[&str]) -> Result<()> {
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-            WHERE datname::text = $1 AND application_name LIKE ANY ($2)";
+            WHERE datname::text = $1 AND application_name LIKE ANY ($2) \
+              AND (current_setting('is_superuser')::boolean \
+                OR usesysid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper))";
         let wait = Wait::of(WAIT_TIMEOUT);
         while server.execute(sql, &[&database, &applications]).await.with_context(|| self.context())? > 0 {
             if !wait.again().await {

@@ -44,7 +44,7 @@ pub(super) async fn find(database: &Database<'_>, server: &Session) -> Result<Op
     let clone = request.is_clone.then_some(request.oid);
     let row = server
         .query_opt(
-            sql,
+            &*subscriptions::readable(server, sql),
             &[&view.subscription(), &upstream.slot, &temporary_name(database), &clone, &database.name()],
         )
         .await;
@@ -68,9 +68,13 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     {
         // The fence is complete only while every database is read-only.
         let _held = fence::hold(view.node()).await;
-        database
-            .execute(server, &format!("CREATE DATABASE {} TEMPLATE template0 {}", ident(name), dump.options))
-            .await?;
+        let create = format!("CREATE DATABASE {} TEMPLATE template0 {}", ident(name), dump.options);
+        if server.is_remote() {
+            database.execute(server, &format!("{create} ALLOW_CONNECTIONS false")).await?;
+            allow_connections(database, server, name).await?;
+        } else {
+            database.execute(server, &create).await?;
+        }
         fence::close_databases(view.node(), &cx.operation).await?;
     }
     database
@@ -108,6 +112,12 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     ddl::mute_triggers(&session, &view.cluster.tag, true).await?;
     ddl::maintain(&session, &view.cluster.tag, false).await?;
     continuity::begin_one(cx, view.node(), &database.upstream.slot)
+}
+
+/// The fence of a remote node has to cover the database first.
+async fn allow_connections(database: &Database<'_>, server: &Session, name: &str) -> Result<()> {
+    let allow = format!("ALTER DATABASE {} ALLOW_CONNECTIONS true IS_TEMPLATE false", ident(name));
+    database.execute(server, &fence::remote::around(server, &allow)).await
 }
 
 /// Also gives the copy its owner, privileges and settings, once it has the publisher's name.
@@ -150,17 +160,15 @@ pub(super) async fn enable(database: &Database<'_>, server: &Session) -> Result<
     {
         return Err(refusal(format!("{tag} of {object} was not replicated: {reason}")));
     }
-    let conninfo = statements::subscription_conninfo(
+    let session = sql::connect(view.node(), name).await?;
+    subscriptions::redirect(
+        &session,
+        view.subscription(),
         required(&request.upstream, "upstream")?,
         upstream,
-        view.subscription(),
-    );
-    let sql = format!(
-        "ALTER SUBSCRIPTION {0} CONNECTION {1}; ALTER SUBSCRIPTION {0} ENABLE",
-        ident(view.subscription()),
-        literal(&conninfo)
-    );
-    database.execute(&sql::connect(view.node(), name).await?, &sql).await?;
+    )
+    .await?;
+    database.execute(&session, &statements::set_subscription(view.subscription(), true)).await?;
     // If the server has restarted, the worker gets its permit only after its position has been checked.
     database.set_attached(true).await
 }
@@ -198,10 +206,20 @@ async fn disable(database: &Database<'_>, server: &Session) -> Result<Option<Str
     let Some(name) = find(database, server).await? else { return Ok(None) };
     // The monitor wakes the launcher by enabling a subscription, under this lock.
     let held = fence::hold(database.node()).await;
-    server
-        .execute(catalog_writes::DISABLE_SUBSCRIPTION, &[&name, &database.view.subscription()])
-        .await
-        .with_context(|| database.context())?;
+    if server.is_remote() {
+        // Its creation may have been interrupted.
+        allow_connections(database, server, &name).await?;
+        let (session, subscription) =
+            (sql::connect(database.node(), &name).await?, database.view.subscription());
+        if subscriptions::find(&session, subscription).await?.is_some() {
+            database.execute(&session, &statements::set_subscription(subscription, false)).await?;
+        }
+    } else {
+        server
+            .execute(catalog_writes::DISABLE_SUBSCRIPTION, &[&name, &database.view.subscription()])
+            .await
+            .with_context(|| database.context())?;
+    }
     drop(held);
     subscriptions::fold(&sql::connect(database.node(), &name).await?, database.view.subscription()).await?;
     database.disconnect(server, &name, &["%"]).await.map(|()| Some(name))
@@ -236,7 +254,9 @@ async fn release(database: &Database<'_>, server: &Session) -> Result<Evidence> 
     let is_copy =
         request.epoch == Some(created) && !gap::is_open(view.node(), name, view.subscription()).await?;
     if !is_copy {
-        database.execute(server, &format!("ALTER DATABASE {} CONNECTION LIMIT 0", ident(name))).await?;
+        // A limit of 0 would also keep out the login of a remote node.
+        let limit = if server.is_remote() { i32::MAX } else { 0 };
+        database.execute(server, &format!("ALTER DATABASE {} CONNECTION LIMIT {limit}", ident(name))).await?;
     }
     let (saver, data) = (Saver::new(&cx.config, &cx.operation), Data::Database(database.name()));
     saver
@@ -268,12 +288,7 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
     database.drop_slots(server).await?;
     let exists = "SELECT FROM pg_database WHERE datname::text = $1 AND datconnlimit <> -2";
     let evidence = if server.execute(exists, &[&name]).await.with_context(|| database.context())? > 0 {
-        database
-            .execute(
-                server,
-                &format!("ALTER DATABASE {} ALLOW_CONNECTIONS true IS_TEMPLATE false", ident(name)),
-            )
-            .await?;
+        allow_connections(database, server, name).await?;
         subscriptions::drop_without_slot(&sql::connect(view.node(), name).await?, view.subscription())
             .await?;
         if maintenance::exists(view.node(), name, &view.cluster.tag).await? {
@@ -287,11 +302,7 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
     let force = if server.version().has(Feature::ForcedDrop) {
         "WITH (FORCE)"
     } else {
-        let terminate = format!(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {}",
-            sql::literal(name)
-        );
-        database.execute(server, &terminate).await?;
+        database.disconnect(server, name, &["%"]).await?;
         ""
     };
     database

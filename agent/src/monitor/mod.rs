@@ -37,7 +37,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::{
-    ApplyRate, Fork, NodeRequest, ObserveReply, ObserveRequest, RouteReadsReply, RouteReadsRequest,
+    ApplyRate, Cluster, Fork, NodeRequest, ObserveReply, ObserveRequest, RouteReadsReply, RouteReadsRequest,
 };
 use pgleap_system::clock;
 use pgleap_system::config::AgentConfig;
@@ -197,8 +197,8 @@ impl Monitor {
         reply.adopts_failovers = true;
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);
         reply.wal = self.wal.last_observed(&request.operation, &node.name);
-        if request.cluster.is_some() {
-            reply.forks = forks(node, reply.timeline);
+        if let Some(cluster) = &request.cluster {
+            reply.forks = forks(node, cluster, reply.timeline).await;
         }
         Ok(reply)
     }
@@ -245,12 +245,19 @@ fn observed(sample: Sample) -> ObserveReply {
 
 /// The history of a timeline, oldest part first. Empty if it is unknown, since a standby need not have the
 /// file. Never cached: a server that was created again may be on another timeline with the same number.
-fn forks(node: &Node, timeline: u32) -> Vec<Fork> {
+async fn forks(node: &Node, cluster: &Cluster, timeline: u32) -> Vec<Fork> {
     if timeline <= 1 {
         return Vec::new();
     }
-    let known =
-        node.local_host().and_then(|host| history::all(host.data_dir(), timeline)).unwrap_or_default();
+    let known = match node.local_host() {
+        Ok(host) => history::all(host.data_dir(), timeline),
+        Err(_) => {
+            let database = cluster.databases.first().map_or("postgres", |one| &one.database);
+            let known = Box::pin(history::of_server(node, database, timeline)).await;
+            known.inspect_err(|error| tracing::warn!(reason = %error, "could not read the timeline history"))
+        }
+    };
+    let known = known.unwrap_or_default();
     known.into_iter().map(|fork| Fork { parent: fork.parent, lsn: fork.switch.0 }).collect()
 }
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use pgleap_host::fence::Scheduler;
 use pgleap_host::pg::apply::ApplyWatch;
-use pgleap_postgres::Server as _;
 use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
@@ -200,7 +200,7 @@ impl Sampler {
         let (node, cluster) = (self.node(), self.record.cluster.clone().unwrap_or_default());
         let name = if self.side == Side::Old { &cluster.reverse_tag } else { &cluster.tag };
         let session = session(&mut self.session, &node, &self.record).await?;
-        let mut states = watch.observe(session, name, node.local_host()?.data_dir(), now_us()).await?;
+        let mut states = watch.observe_node(session, name, &node, now_us()).await?;
         states.retain(|state| cluster.databases.iter().any(|one| one.database == state.database));
         Ok(states)
     }
@@ -212,7 +212,10 @@ impl Sampler {
         let row = session.fetch_one(SERVER, &[]).await.with_context(context)?;
         let cluster = self.record.cluster.clone().unwrap_or_default();
         let names = [cluster.tag.clone(), cluster.reverse_tag.clone()];
-        let rows = session.fetch(SUBSCRIPTIONS, &[&names.as_slice()]).await.with_context(context)?;
+        let rows = session
+            .fetch(&readable(session, SUBSCRIPTIONS), &[&names.as_slice()])
+            .await
+            .with_context(context)?;
         let own_name = &names[usize::from(self.side == Side::Old)];
         let (mut following, mut origins, mut receiving) = (Vec::new(), HashMap::new(), Vec::new());
         self.pending = None;

@@ -29,8 +29,9 @@ const MAX_TABLES: i64 = 20;
 /// The replication origins of other tools.
 macro_rules! other_origins {
     () => {
-        "pg_replication_origin WHERE roname !~ '^(pgleap_|repair$)' AND NOT EXISTS (SELECT FROM pg_subscription \
-           WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || oid || '_'))"
+        "pg_replication_origin WHERE roname !~ '^(pgleap_|repair$)' \
+         AND NOT EXISTS (SELECT FROM pg_stat_subscription \
+           WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || subid || '_'))"
     };
 }
 pub(super) use other_origins;

@@ -18,9 +18,14 @@ use crate::replication::saving::Saver;
 use crate::replication::view::View;
 
 /// Each database, whether it is an open template, whether it has subscription `$1`, and whether it is kept until it is saved.
-const DATABASES: &str = "SELECT datname::text, datallowconn AND datistemplate, \
-    EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1), datconnlimit = 0 \
-    FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1";
+const DATABASES: &str = concat!(
+    "SELECT datname::text, datallowconn AND datistemplate, \
+    EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid AND subname::text = $1), \
+    datconnlimit IN (0, 2147483647) \
+    FROM pg_database d WHERE datname <> 'template0' AND datconnlimit <> -2 AND NOT ",
+    pgleap_postgres::is_providers_database!(),
+    " ORDER BY 1"
+);
 
 const HAS_DATA: &str = "SELECT EXISTS (SELECT FROM pg_class \
       WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \

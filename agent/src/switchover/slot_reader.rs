@@ -45,7 +45,8 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const SERVER: &str = concat!(
-    "SELECT ARRAY(SELECT oid FROM pg_subscription WHERE subname ~ '^pgleap_' ORDER BY 1), EXISTS (SELECT FROM ",
+    "SELECT ARRAY(SELECT DISTINCT subid FROM pg_stat_subscription WHERE subname ~ '^pgleap_' ORDER BY 1), \
+     EXISTS (SELECT FROM ",
     local_writes::other_origins!(),
     "), current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_replication)"
 );

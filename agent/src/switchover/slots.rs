@@ -2,6 +2,7 @@
 //! writes, nothing reads from them. The agent then keeps advancing them, so that they never send changes back
 //! to the cluster they came from.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::sessions::{Database, Sessions, flushed, make_durable};
 use super::slot_reader::{self, ATTEMPT_TIMEOUT, Blocked, Followed, IdleSlot};
 use super::{bypass, local_writes, own_subscriptions, reconcile, running_transactions, standbys};
+use crate::replication::continuity::skips;
 use crate::replication::view::View;
 
 /// Returns the slot of a database. Fails if the slot is missing, is of the wrong kind, or has lost WAL that
@@ -88,12 +90,17 @@ pub struct Idle {
 /// No slot is advanced unless the node is fenced and replicates in every database. A skipped change could
 /// otherwise be a client's write that the other cluster lacks.
 pub async fn advance_idle(cluster: &Cluster, node: &Node, side: Side) -> Result<Idle> {
-    advance_all(cluster, node, side, Count::Now).await
+    advance_all(cluster, node, side, Count::Now, None).await
 }
 
 /// As [`advance_idle`], but the number of local writes in a slot that is known to have some may be outdated.
-pub(crate) async fn advance_in_background(cluster: &Cluster, node: &Node, side: Side) -> Result<Idle> {
-    advance_all(cluster, node, side, Count::WhenDue).await
+pub(crate) async fn advance_in_background(
+    cluster: &Cluster,
+    node: &Node,
+    side: Side,
+    state_dir: &Path,
+) -> Result<Idle> {
+    advance_all(cluster, node, side, Count::WhenDue, Some(state_dir)).await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,7 +109,13 @@ enum Count {
     WhenDue,
 }
 
-async fn advance_all(cluster: &Cluster, node: &Node, side: Side, count: Count) -> Result<Idle> {
+async fn advance_all(
+    cluster: &Cluster,
+    node: &Node,
+    side: Side,
+    count: Count,
+    state_dir: Option<&Path>,
+) -> Result<Idle> {
     let view = View::new(cluster.clone(), side.into())?;
     if view.node() != node {
         return Err(StepError::unspecified(format!(
@@ -128,6 +141,10 @@ async fn advance_all(cluster: &Cluster, node: &Node, side: Side, count: Count) -
         // Flushes first: the position then is the end of a record, and not just how far a page was written.
         make_durable(sessions.any()?, "position").await?
     };
+    if let Some(state_dir) = state_dir.filter(|_| node.is_remote()) {
+        // It reads the node's commits from these slots.
+        Box::pin(skips::check(state_dir, &cluster.operation, node)).await?;
+    }
     standbys::wait(&view, &sessions, position).await?;
     // Each database decodes all of the WAL. Together they must leave processors to the apply workers.
     let concurrency = std::thread::available_parallelism().map_or(1, |cores| usize::from(cores).div_ceil(2));

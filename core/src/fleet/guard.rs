@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::section::Section;
 
+const DEFAULT_BUDGET_BYTES: u64 = 20 << 30;
+/// Healthy slots retain a few WAL segments.
+const MIN_BUDGET_BYTES: u64 = 64 << 20;
+
 /// Limits for the free space of the file system that holds a primary's WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -18,6 +22,9 @@ pub struct GuardSpec {
     pub hold_free: FreeSpace,
     /// The agent drops the operation's slots.
     pub release_free: FreeSpace,
+    /// See [`GuardSpec::budget`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wal_budget: Option<u64>,
 }
 
 /// Free space of a file system.
@@ -42,6 +49,7 @@ impl Default for GuardSpec {
             warn_free: FreeSpace::Percent(20),
             hold_free: FreeSpace::Percent(10),
             release_free: FreeSpace::Percent(5),
+            wal_budget: None,
         }
     }
 }
@@ -102,13 +110,18 @@ impl fmt::Display for FreeSpace {
 }
 
 impl GuardSpec {
+    /// The WAL that the slots may retain on a remote node, whose disk cannot be seen. The limits apply to what is left.
+    pub fn budget(&self) -> u64 {
+        self.wal_budget.unwrap_or(DEFAULT_BUDGET_BYTES)
+    }
+
     /// The limits, as agents need them.
     pub fn message(&self) -> WalGuard {
         WalGuard {
             warn_free: self.warn_free.message(),
             hold_free: self.hold_free.message(),
             release_free: self.release_free.message(),
-            budget_bytes: 0,
+            budget_bytes: self.budget(),
         }
     }
 }
@@ -120,6 +133,7 @@ pub(super) fn guard(mut section: Section<'_, '_>) -> GuardSpec {
         warn_free: section.optional_free_space("warn_free", defaults.warn_free),
         hold_free: section.optional_free_space("hold_free", defaults.hold_free),
         release_free: section.optional_free_space("release_free", defaults.release_free),
+        wal_budget: section.optional_size("wal_budget", MIN_BUDGET_BYTES),
     };
     section.finish();
     guard

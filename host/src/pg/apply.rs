@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyConflict, ApplyState};
@@ -134,7 +135,7 @@ impl ApplyWatch {
         now_us: i64,
     ) -> Result<Vec<ApplyState>> {
         let context = || format!("could not check the workers of subscription {name}");
-        let rows = session.fetch(SUBSCRIPTIONS, &[&name]).await.with_context(context)?;
+        let rows = session.fetch(&readable(session, SUBSCRIPTIONS), &[&name]).await.with_context(context)?;
         let counted = match self.counted {
             Some(counted) => counted,
             None => session.fetch_one(HAS_STATS, &[]).await.with_context(context)?.get("counted"),

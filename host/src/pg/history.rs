@@ -8,7 +8,9 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_postgres::wire::Wire;
 use pgleap_proto::Lsn;
+use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
 
 /// How a timeline began.
@@ -61,6 +63,15 @@ pub fn all(data_dir: &Path, timeline: u32) -> Result<Vec<Fork>> {
     let text = std::fs::read_to_string(&path)
         .with_context(|| format!("could not read file \"{}\"", path.display()))?;
     Ok(parse(&text))
+}
+
+/// As [`all`], over a logical replication connection to this database.
+pub async fn of_server(node: &Node, database: &str, timeline: u32) -> Result<Vec<Fork>> {
+    let settings = [("replication", "database"), ("application_name", "pgleap")];
+    let mut wire = Wire::start(node, database, &settings, &[&format!("TIMELINE_HISTORY {timeline}")]).await?;
+    let row = wire.row().await?;
+    wire.terminate();
+    Ok(parse(row.last().map_or("", String::as_str)))
 }
 
 fn path(data_dir: &Path, timeline: u32) -> PathBuf {

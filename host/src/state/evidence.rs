@@ -50,6 +50,9 @@ pub fn read(state_dir: &Path, request: &EvidenceRequest) -> Result<EvidenceReply
 
 /// The changes that subscriptions of a node could not apply.
 fn failures(node: &Node) -> Vec<String> {
+    if node.is_remote() {
+        return vec![format!("{}: the server log is available only from its provider", node.name)];
+    }
     let files = match log_files::current(Path::new(&node.data_dir)) {
         Ok(files) => files,
         Err(elsewhere) => return vec![format!("{}: {elsewhere}", node.name)],

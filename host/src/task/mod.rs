@@ -235,6 +235,9 @@ impl Scope {
     }
 
     async fn drive(self, spec: &'static Spec, new: New) {
+        if self.subject.as_ref().is_some_and(|subject| subject.node().lacks(spec.needs)) {
+            return;
+        }
         let mut active = None;
         let mut delay = if spec.starts_late { spec.period } else { Duration::ZERO };
         while self.stopped.run_until_cancelled(sleep(delay)).await.is_some() {

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use pgleap_proto::node::Capability;
 use pgleap_system::error::Code;
 
 use super::Role::{self, EarlyPublisher, EarlySubscriber, Publisher, Standby, Subscriber};
@@ -16,6 +17,8 @@ pub struct Spec {
     pub(super) period: Duration,
     /// Empty: any role.
     pub(super) roles: &'static [Role],
+    /// It never runs for a node that lacks one of these.
+    pub(super) needs: &'static [Capability],
     /// No round starts while clients wait for the node.
     pub(super) avoids_pause: bool,
     /// The first round comes after one period.
@@ -32,6 +35,7 @@ pub(super) const fn every(name: &'static str, period_ms: u64, roles: &'static [R
         name,
         period: Duration::from_millis(period_ms),
         roles,
+        needs: &[],
         avoids_pause: false,
         starts_late: false,
         is_long: false,
@@ -51,6 +55,7 @@ const SUBSCRIBERS: &[Role] = &[EarlySubscriber, Subscriber];
 /// On a publisher, these tasks forget what they found while it subscribed.
 const REPORTERS: &[Role] = &[EarlySubscriber, Subscriber, Publisher];
 const ALL_PRIMARIES: &[Role] = &[EarlyPublisher, EarlySubscriber, Publisher, Subscriber];
+const HOST: &[Capability] = &[Capability::Host];
 const HANDOVER: Code = Code::HandoverDelayed;
 
 // For the host.
@@ -86,6 +91,7 @@ pub const POOLER_SETTINGS: Spec = every("pooler-settings", 2_000, ANY);
 pub const SAMPLE: Spec = every("sample", 500, NODES);
 pub const RESUME_JOBS: Spec = Spec { code: HANDOVER, ..outside_pause("resume-jobs", 5_000, NODES) };
 pub const HEARTBEAT: Spec = every("heartbeat", 250, PRIMARIES);
+pub const LOST_SLOTS: Spec = outside_pause("lost-slots", 1_000, &[Publisher]);
 pub const MIGRATION: Spec =
     Spec { code: Code::MigrationDelayed, is_optional: true, ..outside_pause("migration", 10_000, PRIMARIES) };
 pub const DDL_UPKEEP: Spec = Spec { is_long: true, ..outside_pause("ddl-upkeep", 10_000, ALL_PRIMARIES) };
@@ -107,7 +113,7 @@ pub const RECREATE_SLOTS: Spec =
 pub const CONSUMERS: Spec =
     Spec { code: HANDOVER, starts_late: true, ..outside_pause("consumers", 10_000, &[Subscriber]) };
 pub const UNREPLICATED_DATA: Spec = Spec { name: "unreplicated-data", is_long: true, ..CONSUMERS };
-pub const GUARD: Spec = every("guard", 250, &[Standby]);
-pub const PROMOTION: Spec = Spec { is_optional: true, ..every("promotion", 100, &[Standby]) };
-pub const STALE_SLOTS: Spec = every("stale-slots", 1_000, &[Standby]);
-pub const SCHEMA_COPIES: Spec = every("schema-copies", 2_000, &[Standby]);
+pub const GUARD: Spec = Spec { needs: HOST, ..every("guard", 250, &[Standby]) };
+pub const PROMOTION: Spec = Spec { is_optional: true, needs: HOST, ..every("promotion", 100, &[Standby]) };
+pub const STALE_SLOTS: Spec = Spec { needs: HOST, ..every("stale-slots", 1_000, &[Standby]) };
+pub const SCHEMA_COPIES: Spec = Spec { needs: HOST, ..every("schema-copies", 2_000, &[Standby]) };

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use pgleap_host::pg::apply::ApplyWatch;
 use pgleap_host::task::Task;
-use pgleap_postgres::Server;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::traffic::ApplyState;
 use pgleap_system::clock::now_us;
@@ -36,8 +35,7 @@ impl Task for Stalls {
     async fn round(&mut self) -> Result<()> {
         let MonitoredNode { node, cluster, .. } = &*self.monitored;
         let session = sql::connect_any(node).await?;
-        let states =
-            self.workers.observe(&session, &cluster.tag, node.local_host()?.data_dir(), now_us()).await?;
+        let states = self.workers.observe_node(&session, &cluster.tag, node, now_us()).await?;
         check_locks(&self.monitored, &session).await?;
         states.iter().try_for_each(|state| check_worker(state, &node.name))
     }

@@ -10,6 +10,7 @@ mod globals;
 pub(crate) mod guard;
 mod handover;
 mod heartbeat;
+mod lost_slots;
 mod maintenance;
 mod migration;
 pub(super) mod own_slots;
@@ -38,6 +39,9 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     let node = Starter(scope, monitored);
     node.repeat(&table::RESUME_JOBS, handover::recover);
     node.spawn(&table::HEARTBEAT, heartbeat::Heartbeat::new);
+    if monitored.cluster.has_remote() {
+        node.repeat(&table::LOST_SLOTS, lost_slots::round);
+    }
     node.spawn(&table::MIGRATION, migration::Migration::new);
     node.spawn(&table::DDL_UPKEEP, ddl_upkeep::Upkeep::new);
     node.repeat(&table::LIST_DDL, ddl::list);

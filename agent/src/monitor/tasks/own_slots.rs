@@ -37,7 +37,8 @@ impl Drop for Advance {
 impl Task for Advance {
     async fn round(&mut self) -> Result<()> {
         let monitored @ MonitoredNode { node, cluster, .. } = &*self.monitored;
-        let moved = advance_in_background(cluster, node, monitored.side.into()).await;
+        let moved =
+            advance_in_background(cluster, node, monitored.side.into(), &monitored.config.state_dir).await;
         let moved = moved.map(|idle| monitored.set_local_writes(idle.local_rows));
         moved.and(wake_launcher(node, monitored.subscription(), &mut self.launcher).await)
     }

@@ -54,11 +54,10 @@ pub(crate) async fn drop_stale(node: &Node, record: &KeepTraffic, ended: bool) -
     let session = sql::connect_any(node).await?;
     let in_recovery = sql::in_recovery(&session).await?;
     let mut dropped = Vec::new();
-    for name in &names(node.local_host()?.data_dir(), record)? {
-        let found = slots::find(&session, name).await?;
-        if found.is_some_and(|slot| is_stale(&slot, in_recovery, ended)) {
-            slots::drop(&session, name, Evidence::RowsRemain).await?;
-            dropped.push(name.clone());
+    for slot in slots::logical(&session).await? {
+        if is_left_over(&slot.name, record) && is_stale(&slot, in_recovery, ended) {
+            slots::drop(&session, &slot.name, Evidence::RowsRemain).await?;
+            dropped.push(slot.name);
         }
     }
     Ok(dropped)
@@ -70,21 +69,24 @@ pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
     !names(data_dir, record).is_ok_and(|names| names.is_empty())
 }
 
-/// The operation's logical slots in a data directory, except those that the steps of a primary drop.
-fn names(data_dir: &Path, record: &KeepTraffic) -> Result<Vec<String>> {
-    let Some(cluster) = &record.cluster else { return Ok(Vec::new()) };
+/// Whether this is a logical slot of the operation that the steps of a primary do not drop.
+fn is_left_over(name: &str, record: &KeepTraffic) -> bool {
+    let Some(cluster) = &record.cluster else { return false };
     let listed = own_slots::of(record);
-    let is_wanted = |name: &String| {
-        let name = SlotName::parse(name).trailed().unwrap_or(name);
-        let is_pending = |(tag, oid): (&str, &str)| {
-            (tag == cluster.tag || tag == cluster.reverse_tag) && oid.parse::<u32>().is_ok()
-        };
-        if listed.iter().any(|own| own.slot == name) {
-            !record.leader
-        } else {
-            name.rsplit_once('_').is_some_and(is_pending)
-        }
+    let name = SlotName::parse(name).trailed().unwrap_or(name);
+    let is_pending = |(tag, oid): (&str, &str)| {
+        (tag == cluster.tag || tag == cluster.reverse_tag) && oid.parse::<u32>().is_ok()
     };
+    if listed.iter().any(|own| own.slot == name) {
+        !record.leader
+    } else {
+        name.rsplit_once('_').is_some_and(is_pending)
+    }
+}
+
+/// Those slots in a data directory.
+fn names(data_dir: &Path, record: &KeepTraffic) -> Result<Vec<String>> {
+    let is_wanted = |name: &String| is_left_over(name, record);
     let directory = data_dir.join("pg_replslot");
     let entries: Vec<_> = match std::fs::read_dir(&directory).and_then(Iterator::collect) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),

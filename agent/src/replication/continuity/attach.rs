@@ -99,7 +99,9 @@ pub(super) async fn after_restart(state_dir: &Path, operation: &str, record: &At
                 tracing::info!(operation, node = node.name, "{line}");
             }
         }
-        if !database.subscription().await?.enabled {
+        // Nothing checks a remote node again when an operator enables its subscription.
+        let found = database.subscription().await?;
+        if !(found.enabled || node.is_remote() && found.slot == slot.slot) {
             continue;
         }
         let slots = database.publisher.slots().await?;
@@ -156,14 +158,7 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
         } else if let Some(fork) = fork {
             database.set_origin(fork.min(database.subscription().await?.origin)).await?;
         }
-        let conninfo = statements::subscription_conninfo(publisher, database.slot, &request.subscription);
-        database
-            .execute(&format!(
-                "ALTER SUBSCRIPTION {} CONNECTION {}",
-                ident(&request.subscription),
-                literal(&conninfo)
-            ))
-            .await?;
+        subscriptions::redirect(&database.session, &request.subscription, publisher, database.slot).await?;
     }
     for database in &databases {
         ddl::mute_triggers(&database.session, schema_of(&request.subscription), failover.subscribes).await?;
@@ -240,6 +235,9 @@ impl<'a> Database<'a> {
 
     /// Whether the subscription has been unable to log in since the server started.
     async fn needs_permit(&self) -> Result<bool> {
+        if self.node.is_remote() {
+            return Ok(false);
+        }
         let conninfo = subscriptions::conninfo(&self.session, self.name).await?.unwrap_or_default();
         Ok(conninfo.contains(&statements::permit(&self.slot.slot))
             && !permit::exists(self.node, &self.slot.slot)
@@ -300,7 +298,8 @@ impl<'a> Database<'a> {
     async fn reposition(&self, subscriber: Subscriber, fork: Option<Lsn>, slots: &Slots) -> Result<String> {
         // Only synchronization protects the catalog rows that a slot on a standby needs.
         let main = slots.main.filter(|slot| fork.is_none() || slot.synced);
-        let [slot, trailing] = [main, slots.trailing].map(|slot| slot.map(|slot| Lsn(slot.confirmed)));
+        let [slot, trailing] =
+            [main, slots.trailing.filter(|_| slots.copies)].map(|slot| slot.map(|slot| Lsn(slot.confirmed)));
         let origin = self.subscription().await?.origin;
         let created =
             slots.main.map(|slot| Lsn(slot.confirmed)).filter(|at| fork.is_some_and(|fork| *at > fork));
@@ -346,7 +345,9 @@ impl<'a> Database<'a> {
     }
 
     async fn set_origin(&self, lsn: Lsn) -> Result<()> {
-        self.execute(&statements::advance_origin(self.name, &lsn.to_string())).await
+        subscriptions::advance(&self.session, self.name, lsn)
+            .await
+            .map_err(|error| error.context(self.context()))
     }
 
     async fn record_gap(&self, reason: &str) -> Result<()> {

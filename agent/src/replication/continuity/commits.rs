@@ -5,6 +5,7 @@ use pgleap_common::slot::{Purpose, SlotName};
 use pgleap_common::statements::ddl::LOADING_LSN;
 use pgleap_common::statements::{PUBLISHABLE, schema_of};
 use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_postgres::upstream::{self, Kind};
 use pgleap_proto::Lsn;
 use pgleap_proto::step::DatabaseSlot;
@@ -12,6 +13,7 @@ use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Result, StepError, WithContext, required};
 
 use super::Attachment;
+use super::remote::{self, Applied};
 use super::waldump::{self, Commit, Wal};
 
 pub(super) enum Verdict {
@@ -29,6 +31,7 @@ pub(super) async fn compare(
     session: &Session,
     (from, to): (Lsn, Lsn),
     wal: Lsn,
+    copies_slots: bool,
 ) -> Result<Verdict> {
     let (node, login) = (required(&of.request.node, "node")?, required(&of.request.publisher, "publisher")?);
     // The worker ignores a table until its resynchronization is complete. While a gap is being repaired, a change
@@ -44,13 +47,18 @@ pub(super) async fn compare(
            OR t.oid IN (SELECT relation FROM {own}.tasks() \
              WHERE EXISTS (SELECT FROM {own}.ddl WHERE outcome <> 'done' AND tag = 'GAP')))::text"
     );
-    let row = session.query_one(&ignored, &[&of.request.subscription]).await;
+    let row = session.query_one(&*readable(session, &ignored), &[&of.request.subscription]).await;
     let row = row.with_context(|| "could not list the subscribed tables")?;
     let copy = SlotName::Session(Purpose::Check).copy(SlotName::Trailing(&slot.slot));
     let ignored = literal(row.get::<_, &str>(0));
     let (publication, schema) =
         (literal(&ident(&of.request.publication)), literal(schema_of(&of.request.subscription)));
     let advance = Statement::AdvanceSlot.sql(Evidence::Scratch);
+    let source = if copies_slots {
+        format!("({copy}) AS c, {advance}(c.slot_name, greatest(c.lsn, '{from}'))")
+    } else {
+        format!("(SELECT {}::name AS slot_name)", SlotName::Trailing(&slot.slot).sql())
+    };
     // The messages of pgoutput are Commit (67), Insert (73), Update (85), Delete (68) and Truncate (84). Of the changes
     // in pgleap's schema only DDL counts; others may write nothing. No value fails to convert to SQL_ASCII.
     let decode = format!(
@@ -58,10 +66,9 @@ pub(super) async fn compare(
          COPY (WITH messages AS (SELECT m.xid, m.lsn, get_byte(data, 0) AS kind, \
            ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), \
              'hex'))::bit(32)::bigint AS relation \
-           FROM ({copy}) AS c, \
-             {advance}(c.slot_name, greatest(c.lsn, '{from}')) AS a, \
+           FROM {source} AS a, \
              pg_logical_slot_peek_binary_changes(a.slot_name, '{to}', NULL, 'proto_version', '1', \
-               'publication_names', {publication}) AS m), \
+               'publication_names', {publication}) AS m WHERE data <> ''), \
          commits AS (SELECT (array_agg(lsn ORDER BY lsn DESC NULLS LAST) FILTER (WHERE kind = 67))[1] AS lsn \
            FROM messages \
            LEFT JOIN pg_class c ON c.oid = relation::oid LEFT JOIN pg_namespace n ON n.oid = relnamespace \
@@ -73,15 +80,24 @@ pub(super) async fn compare(
     );
     // First, because no slot retains the subscriber's WAL. A failure matters only if something was published.
     let range = wal..waldump::flush(session).await?;
-    let mut applied = Vec::new();
-    let keep =
-        |commit: Commit| applied.extend(Some(commit.origin_lsn).filter(|lsn| (from..=to).contains(lsn)));
-    let dumped = Wal { node, timeline: of.timeline }.commits(range, keep).await;
-    applied.sort_unstable();
+    let mut applied = Applied::default();
+    let dumped = if node.is_remote() {
+        applied = remote::applied(of, session, wal).await?;
+        Ok(())
+    } else {
+        let keep = |commit: Commit| {
+            applied.commits.extend(Some(commit.origin_lsn).filter(|lsn| (from..=to).contains(lsn)))
+        };
+        Wal { node, timeline: of.timeline }.commits(range, keep).await
+    };
+    applied.commits.sort_unstable();
     let mut missing = None;
     let look_up = |line: &str| {
         let lsn = line.parse::<Lsn>();
-        if !lsn.as_ref().is_ok_and(|lsn| applied.binary_search(lsn).is_ok()) {
+        if !lsn
+            .as_ref()
+            .is_ok_and(|lsn| *lsn < applied.known_from || applied.commits.binary_search(lsn).is_ok())
+        {
             missing.get_or_insert(lsn);
         }
     };

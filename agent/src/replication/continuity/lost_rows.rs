@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use pgleap_common::statements::ddl::LOADING_LSN;
 use pgleap_common::statements::{PUBLISHABLE, schema_of};
 use pgleap_postgres::sql::{Session, ident};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, WithContext};
@@ -42,7 +43,7 @@ impl Stopped<'_> {
              WHERE subname::text = $1 \
              AND srsublsn > '{fork}' AND srsublsn <> '{LOADING_LSN}' AND (srsubstate = 's' OR srsublsn <> '{origin}')"
         );
-        let rows = self.session.query(&sql, &[&self.subscription]).await;
+        let rows = self.session.query(&*readable(self.session, &sql), &[&self.subscription]).await;
         Ok(rows
             .with_context(|| "could not list the subscribed tables")?
             .iter()
@@ -75,11 +76,15 @@ impl Stopped<'_> {
 
     async fn save_all(&self, saver: &Saver) -> Result<Vec<PathBuf>> {
         let (place, mut files) = ((self.node, self.database), Vec::new());
+        let whole = || saver.pass(place, Data::Database(self.database), None);
+        if self.node.is_remote() {
+            return Ok(Vec::from_iter(whole().await?.1));
+        }
         let written = match self.written().await {
             Ok(written) => written,
             Err(error) if error.is(Code::ProgramFailed) => {
                 tracing::warn!(database = self.database, reason = %error, "could not find the lost commits in the WAL");
-                return Ok(Vec::from_iter(saver.pass(place, Data::Database(self.database), None).await?.1));
+                return Ok(Vec::from_iter(whole().await?.1));
             }
             Err(error) => return Err(error),
         };

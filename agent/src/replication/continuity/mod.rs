@@ -17,6 +17,7 @@
 //! | `commits.rs` | checks that every transaction of such an interval was applied |
 //! | `lost_rows.rs` | saves the rows of the transactions that the publisher has lost |
 //! | `span.rs` | finds the tables that the transactions of a gap have written |
+//! | `remote.rs` | what replaces permits and `pg_waldump` on a remote subscriber |
 //! | `waldump.rs` | reads a primary's WAL |
 
 mod attach;
@@ -26,6 +27,7 @@ mod lost_rows;
 pub mod own_slots;
 pub(crate) mod permit;
 mod publisher;
+mod remote;
 pub mod skips;
 pub(crate) mod span;
 mod successor;
@@ -104,8 +106,9 @@ impl Task for Continuity {
         let Continuity(scope, trail) = self;
         let Some(record) = scope.load::<Attachment>()? else { return Ok(()) };
         let node = required(&record.request.node, "node")?;
-        let has_permits = || record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot));
-        if !has_permits() {
+        let has_permits =
+            || node.is_remote() || record.request.slots.iter().all(|slot| permit::exists(node, &slot.slot));
+        if !has_permits() || remote::has_failed_over(&record).await? {
             trail.drop_successors();
             return attach::after_restart(&scope.config.state_dir, &scope.operation, &record).await;
         }

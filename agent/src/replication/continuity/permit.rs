@@ -1,5 +1,5 @@
 //! The permit of a subscription: a link to the password file, in the directory that PostgreSQL empties at every
-//! start and that backups leave out.
+//! start and that backups leave out. A remote node has none.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, symlink};
@@ -20,6 +20,9 @@ pub(super) fn exists(node: &Node, slot: &str) -> bool {
 
 /// Without a password file, the link only shows that the server has not restarted.
 pub(crate) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()> {
+    if node.is_remote() {
+        return Ok(());
+    }
     let link = path(node, slot)?;
     let data_dir = node.local_host()?.data_dir();
     let create = || {
@@ -40,6 +43,9 @@ pub(crate) fn grant(node: &Node, slot: &str, publisher: &Conninfo) -> Result<()>
 }
 
 pub(super) fn withdraw(node: &Node, slot: &str) -> Result<()> {
+    if node.is_remote() {
+        return Ok(());
+    }
     let link = path(node, slot)?;
     match std::fs::remove_file(&link) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -40,6 +40,8 @@ pub(crate) struct Slots {
     pub trailing: Option<Slot>,
     /// The server has failover slots.
     pub failover: bool,
+    /// It can copy slots.
+    pub copies: bool,
 }
 
 /// The publisher of one database.
@@ -69,7 +71,8 @@ impl<'a> Publisher<'a> {
         };
         let sql = format!(
             "SELECT json_build_object('main', {}, 'trailing', {}, 'failover', \
-               current_setting('server_version_num')::int >= 170000)",
+               current_setting('server_version_num')::int >= 170000, \
+               'copies', current_setting('server_version_num')::int >= 120000)",
             slot(&self.slot.slot),
             slot(&SlotName::Trailing(&self.slot.slot).to_string())
         );

@@ -11,6 +11,7 @@ use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::DatabaseSlot;
@@ -105,9 +106,16 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
     let Some(of) = attachment()? else { return Ok(Vec::new()) };
     let (session, context) = (lease_any(node).await?, || "could not read the replication origins");
     // In this order: a worker that still runs has reached the origin, and `forget` precedes a moved origin.
-    let origins = session.fetch(ORIGINS, &[&of.request.subscription]).await.with_context(context)?;
+    let origins = session
+        .fetch(&readable(&session, ORIGINS), &[&of.request.subscription])
+        .await
+        .with_context(context)?;
     let workers = session.fetch(WORKERS, &[]).await.with_context(context)?;
     session.release();
+    if super::remote::has_failed_over(&of).await? {
+        return Err(StepError::new(Code::ReplicationGap, format!("node {} has failed over", node.name))
+            .with_hint("Wait until its tables have been compared and repaired."));
+    }
     let before = stored()?;
     let mut by_slot = before.clone().filter(|it| it.of == of).map(|it| it.by_slot).unwrap_or_default();
     let (mut outcome, mut pids) = (Ok(()), Vec::new());
@@ -169,7 +177,8 @@ async fn check_interval(
         Verdict::Complete
     } else if retained.is_some_and(|retained| retained <= from) {
         last.unfinished = Some(Unfinished { worker: now.worker, from, to });
-        let compared = commits::compare(of, slot, &session, (Lsn(from), Lsn(to)), Lsn(last.wal)).await;
+        let compared =
+            commits::compare(of, slot, &session, (Lsn(from), Lsn(to)), Lsn(last.wal), slots.copies).await;
         compared.map_err(|error| error.context("could not check for skipped transactions"))?
     } else {
         Verdict::Unknown

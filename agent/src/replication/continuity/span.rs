@@ -67,6 +67,9 @@ impl Span {
         session: &Session,
         schema: &str,
     ) -> Result<Vec<[String; 2]>> {
+        if node.is_remote() {
+            return Err(StepError::unspecified("the WAL of a remote node cannot be read"));
+        }
         let context = || "could not find the tables of a gap";
         let sql = "SELECT oid, pg_postmaster_start_time() > $1::text::timestamptz IS TRUE FROM pg_database \
             WHERE datname = current_database()";

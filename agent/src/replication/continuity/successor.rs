@@ -44,6 +44,7 @@ impl Successor {
         // Separately, because PostgreSQL 11 does not know the function.
         let is_possible = format!(
             "SELECT EXISTS (SELECT FROM {}) AND current_setting('max_replication_slots')::int - count(*) > {reserved} \
+               AND current_setting('server_version_num')::int >= 120000 \
              FROM pg_replication_slots",
             usable(&SlotName::Trailing(&slot.slot).to_string())
         );

@@ -9,6 +9,7 @@ use pgleap_common::unsplit;
 use pgleap_host::fence::{self, pause_window};
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql;
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::step::{DatabaseSlot, Subscribe};
 use pgleap_system::error::{Result, WithContext, required};
@@ -87,7 +88,10 @@ impl Trail {
             return Ok(());
         }
         let (session, context) = (lease_any(node).await?, || "could not read the replication origins");
-        let rows = session.fetch(ORIGINS, &[&request.subscription]).await.with_context(context)?;
+        let rows = session
+            .fetch(&readable(&session, ORIGINS), &[&request.subscription])
+            .await
+            .with_context(context)?;
         let origins = rows.iter().map(|row| Ok((row.get(0), sql::lsn(row, "lsn")?)));
         let origins: HashMap<String, Lsn> = origins.collect::<Result<_>>()?;
         let wal = session.fetch_one(WAL, &[]).await.with_context(context)?;

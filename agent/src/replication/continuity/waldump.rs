@@ -29,9 +29,13 @@ pub(super) async fn is_removed(session: &Session, lsn: Lsn) -> Result<bool> {
 
 /// The timeline that a primary writes. `None`: the node is a standby.
 pub(super) async fn timeline(node: &Node) -> Result<Option<u32>> {
+    timeline_by(node, &sql::connect_any(node).await?).await
+}
+
+pub(super) async fn timeline_by(node: &Node, session: &Session) -> Result<Option<u32>> {
     let sql = "SELECT CASE WHEN NOT pg_is_in_recovery() \
         THEN ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int END";
-    let row = sql::connect_any(node).await?.query_one(sql, &[]).await;
+    let row = session.fetch_one(sql, &[]).await;
     let row = row.with_context(|| format!("could not read the timeline of node {}", node.name))?;
     Ok(row.get::<_, Option<i32>>(0).map(i32::cast_unsigned))
 }

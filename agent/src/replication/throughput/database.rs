@@ -81,8 +81,8 @@ impl Database {
             Some(reading) => self.meter.push(reading),
             None => self.meter = Meter::default(),
         }
-        // Starting and ending sessions would lengthen the pause.
-        if !self.replication.node().is_ok_and(pause_window::is_active) {
+        // Starting and ending sessions would lengthen the pause. The lookups need a superuser.
+        if !self.replication.node().is_ok_and(|node| node.is_remote() || pause_window::is_active(node)) {
             self.control_prefetch();
         }
         let Database { meter, .. } = &*self;

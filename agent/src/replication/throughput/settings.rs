@@ -1,5 +1,5 @@
 //! Settings for a subscriber that catches up: fewer checkpoints mean fewer full-page images, and the background writer
-//! saves the apply worker from writing dirty buffers.
+//! saves the apply worker from writing dirty buffers. A remote node keeps its settings.
 //!
 //! pgleap recognizes its entries in `postgresql.auto.conf` by their unusual values, also after a crash or in a clone.
 //! `globals/read_system.sql` leaves them out, so they are not replicated.
@@ -26,7 +26,8 @@ macro_rules! settings {
 
 /// Applies those that are an improvement, and that the operator has not set with `ALTER SYSTEM`.
 pub async fn apply(node: &Node, session: &Session) -> Result<()> {
-    let space = mounts::space(&node.local_host()?.wal_dir()).await;
+    let Ok(host) = node.local_host() else { return Ok(()) };
+    let space = mounts::space(&host.wal_dir()).await;
     let has_room = space.is_ok_and(|space| space.free >= MIN_FREE_BYTES.max(space.size / 4));
     // A longer timeout also lets the WAL grow, up to max_wal_size.
     let condition = format!(
@@ -42,6 +43,9 @@ pub async fn apply(node: &Node, session: &Session) -> Result<()> {
 
 /// Removes pgleap's entries.
 pub async fn restore(session: &Session) -> Result<()> {
+    if session.is_remote() {
+        return Ok(());
+    }
     alter(session, concat!("SELECT 'ALTER SYSTEM RESET ' || s.name", settings!(), "WHERE f.setting = value"))
         .await
 }

@@ -6,6 +6,7 @@ use pgleap_common::unsplit;
 use pgleap_host::fence::pause_window;
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql;
+use pgleap_postgres::subscriptions::readable;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::states::Bottleneck;
@@ -77,7 +78,7 @@ pub(super) async fn sample(
     }
     let busy = |waits: &[Bottleneck]| waits.iter().filter(|wait| **wait != Bottleneck::Decoding).count();
     let mut samples = HashMap::new();
-    for row in session.fetch(STREAMS, &[&subscription]).await.with_context(context)? {
+    for row in session.fetch(&readable(&session, STREAMS), &[&subscription]).await.with_context(context)? {
         let [rows, blocks_read] = [4, 5].map(|column| row.get::<_, i64>(column).unsigned_abs());
         let first = Sample { origin: sql::lsn(&row, "origin")?, rows, blocks_read, ..Sample::default() };
         let (sample, pid): (&mut Sample, Option<i32>) =

@@ -163,7 +163,8 @@ pub fn pair(
             paired.differences.push((name, what));
         } else {
             paired.notes.push(format!(
-                "{database}: {name}: on {on_subscriber} only; the newer version of extension {} added it",
+                "{database}: {name}: on {on_subscriber} only; the newer version of extension {} added it, \
+                 or it cannot be published",
                 facts.extension
             ));
         }

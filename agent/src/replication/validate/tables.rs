@@ -74,9 +74,7 @@ SELECT n.nspname::text, c.relname::text, k.key,
     (SELECT array_agg(pn.nspname || '.' || p.relname) FROM @partition_ancestors(c.oid) AS anc(relid)
       JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid
       JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END,
-  -- Unlike pg_relation_size, this takes no lock.
-  greatest(c.relpages, (pg_catalog.pg_stat_file(pg_catalog.pg_relation_filepath(c.oid), true)).size
-    / pg_catalog.current_setting('block_size')::int8, 0),
+  greatest(c.relpages, {SIZE} / pg_catalog.current_setting('block_size')::int8, 0),
   CASE WHEN c.relpages > 100 AND pg_catalog.cardinality(k.key) = 1 THEN
     (SELECT pg_catalog.abs(s.correlation) > 0.999 FROM pg_catalog.pg_stats s
       WHERE s.schemaname = n.nspname AND s.tablename = c.relname AND s.attname = k.key[1]::name AND NOT s.inherited) END
@@ -90,6 +88,12 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
       JOIN @partition_ancestors(c.oid) AS anc(relid) ON p.oid = anc.relid)))
 ORDER BY c.relpages DESC, 1, 2
 "#;
+
+/// Unlike `pg_relation_size`, this takes no lock.
+const FILE_SIZE: &str = "(pg_catalog.pg_stat_file(pg_catalog.pg_relation_filepath(c.oid), true)).size";
+/// This needs no superuser.
+const UNLOCKED_SIZE: &str = "CASE WHEN c.oid NOT IN (SELECT relation FROM pg_catalog.pg_locks \
+    WHERE locktype = 'relation' AND mode = 'AccessExclusiveLock') THEN pg_catalog.pg_relation_size(c.oid) END";
 
 /// Name and version of the database's own collation. Up to 14 there is only libc, and the function knows the
 /// version of the default collation. Later versions have a separate function.
@@ -151,6 +155,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     let objects = Vec::from_iter(statement::OBJECTS.iter().chain(floats).map(u32::to_string)).join(",");
     let statement = lease
         .expand(TABLES)
+        .replace("{SIZE}", if node.is_remote() { UNLOCKED_SIZE } else { FILE_SIZE })
         .replace(
             "{NAME}",
             if as_utf8 { "pg_catalog.convert_to(a.attname::text, 'UTF8')::text" } else { "a.attname::text" },

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use pgleap_common::slot::{RELEASE_XID_AGE, SlotName};
+use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Room, WalGuard};
 use pgleap_system::mounts::Space;
 
@@ -83,6 +84,24 @@ impl SlotState {
     fn fills_disk(&self, guard: &WalGuard, space: Space, segment: u64) -> bool {
         level(guard, space) == Level::Release && self.gain >= (space.free / MIN_GAIN_DIVISOR).max(segment)
     }
+}
+
+/// The limits of a node. Amounts above half of a remote node's budget are meant for the other cluster's disks, so the
+/// default shares replace them.
+pub fn for_node(mut guard: WalGuard, node: &Node) -> WalGuard {
+    // Records of local nodes stay as earlier releases have written them.
+    if !node.is_remote() {
+        return WalGuard { budget_bytes: 0, ..guard };
+    }
+    let half = guard.budget_bytes / 2;
+    let limits = [(&mut guard.warn_free, 20), (&mut guard.hold_free, 10), (&mut guard.release_free, 5)];
+    if limits.iter().any(|(room, _)| room.is_some_and(|room| room.bytes > half)) {
+        for (room, percent) in limits.into_iter().filter(|(room, _)| room.is_some_and(|room| room.bytes > 0))
+        {
+            *room = Some(Room { percent, bytes: 0 });
+        }
+    }
+    guard
 }
 
 /// The last limit that this much free space passes.

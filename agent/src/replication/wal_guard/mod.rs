@@ -10,7 +10,7 @@
 //! so it also does that while no coordinator runs. It drops only slots that the record names and those of their
 //! resynchronizations, and none that a switchover needs. The subscriber is guarded too: a local write keeps its idle
 //! slots from advancing, while replication continues to write WAL. Trailing slots and those of resynchronizations are
-//! dropped first, which does not end the operation.
+//! dropped first, which does not end the operation. On a remote node, a budget stands in for the disk.
 
 mod limits;
 mod monitor;
@@ -51,7 +51,7 @@ impl GuardedSlots {
     /// Whether trailing slots may be created. They have a bound of their own, which suffices on a host where the
     /// disk cannot be measured.
     pub async fn has_room_for_trailing(&self) -> bool {
-        let space = reading::wal_space(&self.node).await;
+        let space = reading::wal_space(&self.node, &self.guard).await;
         space.ok().is_none_or(|space| limits::has_room_for_trailing(&self.guard, space))
     }
 }
@@ -115,7 +115,7 @@ pub fn remember(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<()> {
     change(&cx.config.state_dir, (&cx.operation, &node.name), |record| {
         let mut record = record.unwrap_or_default();
         released.clone_from(&record.released);
-        (record.node, record.guard) = (node.clone(), *guard);
+        (record.node, record.guard) = (node.clone(), limits::for_node(*guard, node));
         for slot in slots {
             if !record.slots.contains(slot) {
                 // Its database may have been renamed.
@@ -149,8 +149,9 @@ pub fn has_released(state_dir: &Path, operation: &str, node: &str) -> Result<boo
 pub fn remembers(cx: &Context, node: &Node, slots: &[OwnSlot]) -> Result<bool> {
     let Some(guard) = &cx.guard else { return Ok(true) };
     let record = records::load::<GuardedSlots>(&cx.config.state_dir, &cx.operation, &node.name)?;
-    Ok(record
-        .is_some_and(|record| record.guard == *guard && slots.iter().all(|slot| record.slots.contains(slot))))
+    Ok(record.is_some_and(|record| {
+        record.guard == limits::for_node(*guard, node) && slots.iter().all(|slot| record.slots.contains(slot))
+    }))
 }
 
 /// Removes slots that have been dropped from the record. The record is removed with the last one.
@@ -169,8 +170,8 @@ pub fn retain(cx: &Context, node: &Node, keep: impl Fn(&OwnSlot) -> bool) -> Res
 
 /// Why a step that would retain more WAL on this node must wait. `None`: it may start.
 pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
-    let guard = cx.guard.as_ref()?;
-    let space = match reading::wal_space(node).await {
+    let guard = &limits::for_node(cx.guard?, node);
+    let space = match reading::wal_space(node, guard).await {
         Ok(space) => space,
         Err(why) => {
             // The limits must not stop an operation on a host where they cannot be checked.
@@ -189,7 +190,11 @@ pub async fn holds_back(cx: &Context, node: &Node) -> Option<StepError> {
                 space.free >> 20,
                 space.size >> 20,
             ))
-            .with_hint("Free disk space; the step then continues automatically.")
+            .with_hint(if node.is_remote() {
+                "This size is wal_budget. The step continues automatically when the slots have advanced."
+            } else {
+                "Free disk space; the step then continues automatically."
+            })
     })
 }
 
@@ -201,7 +206,7 @@ pub async fn until_release(guard: Option<&WalGuard>, node: &Node) -> StepError {
     let Some(guard) = guard else { return std::future::pending().await };
     let mut failures = 0;
     let reason = loop {
-        match reading::wal_space(node).await {
+        match reading::wal_space(node, guard).await {
             Ok(space) if level(guard, space) == Level::Release => break "is nearly full".to_owned(),
             Ok(_) => failures = 0,
             Err(error) if failures >= MAX_FAILED_READINGS => break format!("cannot be measured: {error}"),

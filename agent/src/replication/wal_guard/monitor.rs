@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::limits::{Level, RateEstimator, SlotState, level, to_drop_first, to_release};
-use super::reading::{Reading, Role, read, role, wal_space};
+use super::reading::{Reading, Role, budget, read, role, wal_space};
 use super::trailing_slots;
 use super::{GuardedSlots, change};
 
@@ -135,7 +135,8 @@ impl Drop for Guard {
 type Observation = (Result<Space, String>, Result<Reading, String>);
 
 async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observation {
-    let space = wal_space(&record.node).await;
+    let disk =
+        if record.node.is_remote() { None } else { Some(wal_space(&record.node, &record.guard).await) };
     let query = async {
         if session.as_ref().is_none_or(|session| session.is_closed()) {
             *session = Some(sql::connect_any(&record.node).await?);
@@ -155,7 +156,8 @@ async fn observe(session: &mut Option<Session>, record: &GuardedSlots) -> Observ
         // The session may still be waiting for a reply that never comes.
         *session = None;
     }
-    (space, read)
+    let left = |reading: &Reading| budget(&record.guard, max_retained(&reading.slots));
+    (disk.unwrap_or_else(|| read.as_ref().map(left).map_err(Clone::clone)), read)
 }
 
 fn describe(
@@ -167,6 +169,7 @@ fn describe(
     let mut kept =
         KeptWal { node: record.node.name.clone(), released: record.released.clone(), ..KeptWal::default() };
     let (space, reading) = observation;
+    kept.is_budget = record.node.is_remote();
     kept.vacuum_held_transactions = reading.as_ref().map_or(0, |reading| max_xid_age(&reading.slots));
     let space = match space {
         Ok(space) => *space,

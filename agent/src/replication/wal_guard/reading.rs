@@ -6,8 +6,10 @@ use std::time::Duration;
 use pgleap_host::fence::pause_window;
 use pgleap_postgres::Server;
 use pgleap_postgres::ddl;
+use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
+use pgleap_proto::traffic::WalGuard;
 use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::mounts;
 use tokio_postgres::Row;
@@ -81,9 +83,27 @@ pub struct Reading {
     pub failure: Option<StepError>,
 }
 
-/// The file system of a node's WAL.
-pub async fn wal_space(node: &Node) -> Result<mounts::Space, String> {
-    mounts::space(&node.local_host().map_err(|error| error.to_string())?.wal_dir()).await
+/// The file system of a node's WAL, or the budget of a remote node.
+pub async fn wal_space(node: &Node, guard: &WalGuard) -> Result<mounts::Space, String> {
+    match node.local_host() {
+        Ok(host) => mounts::space(&host.wal_dir()).await,
+        Err(_) => retained(node).await.map(|bytes| budget(guard, bytes)).map_err(|error| error.to_string()),
+    }
+}
+
+/// The budget counts as a disk that has only the `retained` WAL on it.
+pub fn budget(guard: &WalGuard, retained: u64) -> mounts::Space {
+    mounts::Space { size: guard.budget_bytes, free: guard.budget_bytes.saturating_sub(retained) }
+}
+
+/// The WAL that pgleap's slots retain on a primary.
+async fn retained(node: &Node) -> Result<u64> {
+    let sql = "SELECT greatest(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint FROM pg_replication_slots \
+        WHERE starts_with(slot_name, 'pgleap_')";
+    let session = lease_any(node).await?;
+    let row = session.fetch_one(sql, &[]).await.with_context(|| "could not read the replication slots")?;
+    session.release();
+    Ok(row.get::<_, i64>(0).unsigned_abs())
 }
 
 /// The slots of the operation's resynchronizations. The subscriber names them, so they are in no record. `rows` are those of
@@ -123,6 +143,8 @@ pub async fn read(session: &Session, node: &Node, own: &[OwnSlot]) -> Result<Rea
     let number = |column: &str| u64::try_from(server.get::<_, i64>(column)).unwrap_or(0);
     let lsn = sql::lsn(&server, "lsn")?.0;
     let needed = sql::lsn(&server, "needed")?.0.min(lsn.saturating_sub(number("keep")));
+    // A budget holds whatever else retains the same WAL.
+    let needed = if node.is_remote() { lsn } else { needed };
     let mut slots = Vec::new();
     for row in &rows {
         let (name, database): (String, String) = (row.get("name"), row.get("database"));

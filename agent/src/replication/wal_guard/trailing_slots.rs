@@ -112,7 +112,10 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
     let available = server.get::<_, i64>("free") - SPARE_SLOTS;
     let shortage = missing.len() as i64 - available;
     for (created, (own, original)) in missing.into_iter().enumerate() {
-        slots::check_copies(node)?;
+        let can_copy = slots::check_copies(node);
+        if can_copy.is_err() && !node.is_remote() {
+            return can_copy;
+        }
         if !has_room {
             return Err(StepError::new(
                 Code::WalDiskLow,
@@ -125,10 +128,13 @@ pub async fn maintain(state_dir: &Path, operation: &str, name: &str) -> Result<(
                 format!("max_replication_slots is too low by {shortage}"),
             ));
         }
-        let copy = format!(
-            "SET statement_timeout = '20s'; {}",
-            SlotName::Trailing(original).copy(SlotName::Database(original))
-        );
+        let trailing = SlotName::Trailing(original);
+        let copy = if can_copy.is_ok() {
+            format!("SET statement_timeout = '20s'; {}", trailing.copy(SlotName::Database(original)))
+        } else {
+            // It waits for open transactions, while heartbeats wait for the node's lock.
+            format!("SET lock_timeout = '200ms'; {}", trailing.create(false))
+        };
         let copied = sql::connect(node, &own.database).await?.batch_execute(&copy).await;
         copied.with_context(|| format!("could not create replication slot \"{}\"", own.name))?;
     }

@@ -11,7 +11,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use pgleap_host::fence::{early_guard, hold, hold_subscriptions};
+use pgleap_host::fence::{self, early_guard, hold, hold_subscriptions};
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_host::pg::{log_target, marker};
 use pgleap_host::state::readers;
@@ -43,7 +43,11 @@ impl KeepTrafficStep {
 
     /// Drops the slots that a failover or a pending database has left. The undo of another step drops the rest.
     async fn drop_stale_slots(&self, cx: &Context, node: &Node) -> Result<()> {
-        if self.0.leader && !stale_slots::lie_in(Path::new(&node.data_dir), &self.0) {
+        // pgleap creates no slot on a remote standby.
+        if node.is_remote() && !self.0.leader {
+            return Ok(());
+        }
+        if self.0.leader && !node.is_remote() && !stale_slots::lie_in(Path::new(&node.data_dir), &self.0) {
             return Ok(());
         }
         if ctl::manager(node).state().await? == ServerState::Stopped {
@@ -128,7 +132,9 @@ impl Step for KeepTrafficStep {
             let trailing =
                 trailing_slots::maintain(&cx.config.state_dir, &cx.operation, &self.node()?.name).await;
             let idle = own_slots::maintain(&cx.config.state_dir, &self.0, was_primary).await;
-            if let Err(error) = idle.and(trailing) {
+            let databases = || Ok(own_slots::of(&self.0).into_iter().map(|own| own.database).collect());
+            let triggers = fence::remote::readers::maintain(self.node()?, databases).await;
+            if let Err(error) = idle.and(trailing).and(triggers) {
                 cx.report.log("pgleap", error.to_string());
             }
         }
@@ -161,7 +167,7 @@ impl Step for KeepTrafficStep {
         }
         // Locks out the guard, which may be about to fence the node.
         let _held = hold(node).await;
-        pgleap_host::fence::repair_backup(node).await?;
+        fence::repair_backup(node).await?;
         self.drop_stale_slots(cx, node).await?;
         let own = own_slots::of(&self.0);
         wal_guard::retain(cx, node, |slot| {
@@ -169,8 +175,13 @@ impl Step for KeepTrafficStep {
         })?;
         records::remove::<KeepTraffic>(&cx.config.state_dir, &cx.operation, &node.name)?;
         // Other hosts check until the end whether the primary accepts writes, so they keep their access.
-        if !self.0.leader {
+        if self.0.leader {
+            fence::remote::readers::remove(node).await?;
+        } else {
             readers::withdraw(&cx.config.state_dir, &cx.operation, &node.name)?;
+        }
+        if node.is_remote() {
+            return Ok(());
         }
         let stays = self.0.stays().max(Side::Old) == self.0.side();
         if cx.finishing && stays {

@@ -97,6 +97,9 @@ fn origin(view: &View) -> String {
 /// Drops the replication origin. Call this only when the slots are past everything that Clear deleted. Before
 /// PostgreSQL 16, changes of a dropped origin look like changes of any client.
 pub(super) async fn drop_origin(view: &View, session: &Session) -> Result<()> {
+    if session.is_remote() {
+        return Ok(());
+    }
     let sql = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = $1";
     let dropped = session.query(sql, &[&origin(view)]).await;
     dropped.map(drop).with_context(|| format!("could not drop replication origin \"{}\"", origin(view)))

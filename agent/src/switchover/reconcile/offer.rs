@@ -55,6 +55,14 @@ pub(super) async fn run(view: &View, carried: &[SlotAt]) -> Result<CarryReply> {
                 slots::advance_one(view, database, upto).await?;
                 continue;
             }
+            if view.node().is_remote() {
+                let message = format!("cannot copy the local writes of remote node {}", view.node().name);
+                return Err(StepError::new(Code::RowsNotCopied, message)
+                    .with_detail("That requires a replication origin, which pgleap cannot create there.")
+                    .with_hint(
+                        "Write the rows on the publisher, then run \"pgleap resync\" for their tables.",
+                    ));
+            }
             for table in &rows.tables {
                 reply.rows.push(StrayRows {
                     database: database.facts.database.clone(),

@@ -1,5 +1,6 @@
 //! Lists the pages in one node's shared buffers, and loads them on a node of the other cluster. It calls the libraries
 //! pg_buffercache and pg_prewarm through functions in pgleap's schema, so no extension has to be created.
+//! That needs a superuser, so a remote node neither lists nor loads any.
 
 mod ranges;
 mod statistics;
@@ -81,6 +82,9 @@ async fn install(session: &Session, schema: &str, (signature, definition): (&str
 
 /// The pages of users' relations that are in the node's shared buffers.
 pub async fn hot_pages(node: &Node, cluster: &Cluster) -> Result<HotPages> {
+    if node.is_remote() {
+        return Ok(HotPages::default());
+    }
     let databases = Vec::from_iter(cluster.databases.iter().map(|one| one.database.as_str()));
     let session = lease(node, globals::home(databases.iter().copied()).unwrap_or_default()).await?;
     install(&session, &cluster.tag, BUFFERS).await?;
@@ -121,6 +125,9 @@ pub async fn hot_pages(node: &Node, cluster: &Cluster) -> Result<HotPages> {
 
 /// Loads the hottest of these pages that fit into the node's shared buffers. Returns their number.
 pub async fn load(node: &Node, cluster: &Cluster, pages: &HotPages) -> Result<u64> {
+    if node.is_remote() {
+        return Ok(0);
+    }
     let buffers = "SELECT setting::int8 * 9 / 10 FROM pg_settings WHERE name = 'shared_buffers'";
     let buffers = sql::connect_any(node)
         .await?

@@ -2,6 +2,7 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_postgres::lease::lease;
+use pgleap_postgres::unlogged;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Cluster;
 use pgleap_system::error::{Result, WithContext};
@@ -21,6 +22,10 @@ const STALE: [&str; 2] = [
        FROM pg_class JOIN tree ON id = oid WHERE relkind = 'r' AND id <> c.oid)",
 ];
 
+/// Stands in for `pg_statistic` on a remote node.
+const READABLE_STATISTICS: &str = "(SELECT c.oid AS starelid, inherited AS stainherit FROM pg_stats \
+    WHERE tablename = c.relname AND schemaname = (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace)) AS s";
+
 /// Analyzes those tables on a primary, and returns their number. PostgreSQL does that as each table's owner.
 pub async fn analyze(node: &Node, cluster: &Cluster) -> Result<u64> {
     let (mut tables, mut result) = (0, Ok(()));
@@ -28,9 +33,11 @@ pub async fn analyze(node: &Node, cluster: &Cluster) -> Result<u64> {
         // A dropped lease cancels its statement.
         let session = lease(node, database).await?;
         for condition in STALE {
+            let catalog = if node.is_remote() { READABLE_STATISTICS } else { "pg_statistic" };
+            let condition = unlogged::for_role(condition, !node.is_remote()).replace("pg_statistic", catalog);
             let sql = format!(
                 "SELECT c.oid::regclass::text FROM pg_class c WHERE c.oid >= 16384 AND relpersistence <> 't' \
-                 AND relnamespace::regnamespace::text !~ '^pgleap_' AND {condition}"
+                 AND relnamespace::regnamespace::text !~ '^pgleap_' AND pg_has_role(relowner, 'USAGE') AND {condition}"
             );
             for row in session
                 .query(&sql, &[])
