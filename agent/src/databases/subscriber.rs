@@ -116,7 +116,7 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
 
 /// The fence of a remote node has to cover the database first.
 async fn allow_connections(database: &Database<'_>, server: &Session, name: &str) -> Result<()> {
-    let allow = format!("ALTER DATABASE {} ALLOW_CONNECTIONS true IS_TEMPLATE false", ident(name));
+    let allow = format!("ALTER DATABASE {} ALLOW_CONNECTIONS true", ident(name));
     database.execute(server, &fence::remote::around(server, &allow)).await
 }
 
@@ -289,6 +289,7 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
     let exists = "SELECT FROM pg_database WHERE datname::text = $1 AND datconnlimit <> -2";
     let evidence = if server.execute(exists, &[&name]).await.with_context(|| database.context())? > 0 {
         allow_connections(database, server, name).await?;
+        database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(name))).await?;
         subscriptions::drop_without_slot(&sql::connect(view.node(), name).await?, view.subscription())
             .await?;
         if maintenance::exists(view.node(), name, &view.cluster.tag).await? {
