@@ -2,6 +2,7 @@
 //! REST API, systemd integration, extension versions and failpoints. Wire formats belong in `pgleap-proto`.
 
 pub mod connection_limit;
+pub mod conninfo;
 pub mod extensions;
 pub mod failpoint;
 pub mod glob;

@@ -52,7 +52,7 @@ pub struct Maker {
 pub struct Instance {
     /// Name of the node.
     pub node: String,
-    /// Name of its host.
+    /// Name of its host, or the address of a remote node.
     pub host: String,
     /// TCP port.
     pub port: u16,

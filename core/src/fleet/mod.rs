@@ -14,6 +14,7 @@ mod read;
 mod read_rollout;
 mod read_traffic;
 mod reader;
+mod remote;
 mod rollout;
 mod rules;
 mod section;

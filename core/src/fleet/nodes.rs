@@ -1,6 +1,6 @@
 //! Turns declared nodes into the `Node` messages that agents understand.
 
-use pgleap_proto::node::{Conninfo, Node, Patroni, SeedPatroni, TablespaceMap};
+use pgleap_proto::node::{Conninfo, Node, Patroni, Remote, SeedPatroni, TablespaceMap};
 
 use super::spec::{ClusterSpec, LoginSpec, NewNodeSpec, OldNodeSpec, PatroniSpec};
 
@@ -20,7 +20,7 @@ impl ClusterSpec {
             config_file: node.config_file.clone(),
             wal_dir: String::new(),
             swaps_port: self.swaps_ports(),
-            remote: None,
+            remote: node.remote.as_ref().map(|login| remote(login, &self.old.role_passwords, self.old.nodes.len())),
             tablespaces: Vec::new(),
             environment: self.old.environment.clone().into_iter().collect(),
             patroni: self
@@ -52,6 +52,7 @@ impl ClusterSpec {
     /// A new node of the new major while pgleap runs it. If the cluster gets Patroni, that ends when Patroni
     /// takes the node over.
     pub fn new_node(&self, node: &NewNodeSpec) -> Node {
+        let login = node.remote.as_ref().map(|login| &login.user);
         let map = |t: &super::spec::TablespaceSpec| TablespaceMap { from: t.from.clone(), to: t.to.clone() };
         Node {
             name: node.name.clone(),
@@ -62,13 +63,13 @@ impl ClusterSpec {
             data_dir: node.data_dir.clone(),
             bin_dir: self.new.bin_dir.clone(),
             major: self.new.version,
-            superuser: self.old.superuser.clone(),
+            superuser: login.or(self.new.superuser.as_ref()).unwrap_or(&self.old.superuser).clone(),
             config_file: node.config_file.clone(),
             tablespaces: node.tablespaces.iter().map(map).collect(),
             environment: self.new.environment.clone().into_iter().collect(),
             wal_dir: node.wal_dir.clone(),
             swaps_port: self.swaps_ports(),
-            remote: None,
+            remote: node.remote.as_ref().map(|login| remote(login, "", self.new.nodes.len())),
             patroni: None,
         }
     }
@@ -102,9 +103,10 @@ impl ClusterSpec {
     }
 
     /// How new nodes connect to each other. The physical copy contains the roles, so the login for the old
-    /// cluster works here, too.
+    /// cluster works here, too, unless that is remote.
     pub fn reach_new(&self, node: &NewNodeSpec) -> Conninfo {
-        conninfo(&self.old.replication, &node.address, node.port)
+        let login = if self.old.is_remote() { &self.new.replication } else { &self.old.replication };
+        conninfo(login, &node.address, node.port)
     }
 }
 
@@ -113,6 +115,11 @@ impl ClusterSpec {
     pub fn reach_back(&self, node: &NewNodeSpec) -> Conninfo {
         conninfo(&self.new.replication, &node.address, node.port)
     }
+}
+
+fn remote(login: &LoginSpec, role_passwords: &str, nodes: usize) -> Box<Remote> {
+    let LoginSpec { passfile, sslmode, sslrootcert, .. } = login.clone();
+    Box::new(Remote { passfile, sslmode, sslrootcert, role_passwords: role_passwords.to_owned(), serves_reads: nodes > 1 })
 }
 
 fn conninfo(login: &LoginSpec, address: &str, port: u16) -> Conninfo {

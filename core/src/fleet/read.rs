@@ -5,6 +5,7 @@ use super::guard::guard;
 use super::read_rollout::{limits, wave, window};
 use super::read_traffic::{balancer, pooler, traffic};
 use super::reader::Reader;
+use super::remote::{self, Connection};
 use super::section::Section;
 use super::spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
@@ -60,9 +61,16 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let old =
         old(section.section("old", Some("Add [cluster.old] with version, bin_dir and its nodes.")), hosts);
     let new = section.section("new", Some("Add [cluster.new] with version, bin_dir and its nodes."));
-    let is_copy = section.optional_choice("method", &["clone", "copy"]) == Some("copy");
+    let method = section.optional_choice("method", &["clone", "copy"]);
+    if old.is_remote() && method == Some("clone") {
+        section.fault("method", "a node that has a connection string cannot be cloned", "Remove the key.");
+    }
+    let is_copy = method == Some("copy") || old.is_remote();
     let new = new_cluster(new, hosts, &old, is_copy);
-    let copy = section.section("copy", None);
+    let mut copy = section.section("copy", None);
+    if new.is_remote() {
+        remote::refuse(&mut copy, remote::LOCAL_COPY_KEYS);
+    }
     if copy.exists() && !is_copy {
         section.fault("copy", "applies only to a logical copy", "Add method = \"copy\" to [[cluster]].");
     }
@@ -97,20 +105,29 @@ fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
         _ => small(section.number("version", oldest.into(), NEWEST_MAJOR, "15")),
     };
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/15/bin\"");
+    let is_remote = section.any_has("node", "connection");
+    if is_remote {
+        remote::refuse(&mut section, remote::LOCAL_OLD_KEYS);
+    }
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
     let replication = section.section(
         "replication",
-        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role."),
+        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role.").filter(|_| !is_remote),
     );
-    let replication = login(replication).unwrap_or_default();
-    let rehearsal = login(section.section("rehearsal", None)).unwrap_or_else(|| replication.clone());
+    let replication = login(replication);
+    let rehearsal = login(section.section("rehearsal", None));
+    let role_passwords = section.optional_path("role_passwords", "\"/etc/pgleap/roles\"").unwrap_or_default();
     let environment = section.texts("environment");
-    let patroni = patroni(section.section("patroni", None), false);
+    let patroni = patroni(section.section("patroni", None), false).filter(|_| !is_remote);
     let nodes =
         section.sections("node", Some("Add a [[cluster.old.node]] for every node of the old cluster."));
-    let nodes = nodes.into_iter().map(|node| old_node(node, hosts)).collect();
+    let nodes = Vec::from_iter(nodes.into_iter().map(|node| old_node(node, hosts)));
+    let own = nodes.iter().find_map(|node| node.remote.clone());
+    let superuser = own.as_ref().map_or(superuser, |login| login.user.clone());
+    let replication = replication.or(own.clone()).unwrap_or_default();
+    let rehearsal = rehearsal.or(own).unwrap_or_else(|| replication.clone());
     section.finish();
-    OldSpec { version, bin_dir, superuser, replication, rehearsal, environment, patroni, nodes }
+    OldSpec { version, bin_dir, superuser, replication, rehearsal, environment, patroni, nodes, role_passwords }
 }
 
 fn patroni(mut section: Section<'_, '_>, new: bool) -> Option<PatroniSpec> {
@@ -145,12 +162,16 @@ struct Common {
     address: String,
     port: u16,
     socket_dir: String,
+    remote: Option<LoginSpec>,
 }
 
 fn common(section: &mut Section<'_, '_>, hosts: &[HostSpec]) -> Common {
     let name = section.text("name", "\"ledger-1\"");
     let host = section.text("host", "\"db1\"");
     let agent = agent_of(&host, hosts);
+    if let Some(Connection { address, port, login }) = remote::connection(section) {
+        return Common { name, host, agent, address, port, socket_dir: String::new(), remote: Some(login) };
+    }
     let of_agent = agent.rsplit_once(':').map_or("", |(host, _)| host);
     let of_agent = of_agent.trim_start_matches('[').trim_end_matches(']').to_owned();
     Common {
@@ -164,6 +185,7 @@ fn common(section: &mut Section<'_, '_>, hosts: &[HostSpec]) -> Common {
         socket_dir: section
             .optional_path("socket_dir", &format!("\"{SOCKET_DIR}\""))
             .unwrap_or_else(|| SOCKET_DIR.into()),
+        remote: None,
     }
 }
 
@@ -173,25 +195,35 @@ pub(super) fn agent_of(host: &str, hosts: &[HostSpec]) -> String {
 }
 
 fn old_node(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldNodeSpec {
-    let Common { name, host, agent, address, port, socket_dir } = common(&mut section, hosts);
+    let Common { name, host, agent, address, port, socket_dir, remote } = common(&mut section, hosts);
+    if remote.is_some() {
+        section.finish();
+        return OldNodeSpec { name, host, agent, address, port, remote, ..OldNodeSpec::default() };
+    }
     let data_dir = section.required_path("data_dir", "\"/var/lib/postgresql/15/main\"");
     let config_file = config_file(&mut section, "config_file");
     let rest = rest(&mut section);
     section.finish();
-    OldNodeSpec { name, host, agent, address, port, socket_dir, data_dir, config_file, rest }
+    OldNodeSpec { name, host, agent, address, port, socket_dir, data_dir, config_file, rest, remote }
 }
 
 fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, is_copy: bool) -> NewSpec {
     let version = small(section.number("version", PgVersion::OLDEST_TARGET.0.into(), NEWEST_MAJOR, "18"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/18/bin\"");
+    let is_remote = section.any_has("node", "connection");
+    if is_remote {
+        remote::refuse(&mut section, remote::LOCAL_NEW_KEYS);
+    }
+    let superuser = section.optional_text("superuser", "\"dba\"");
+    let superuser = superuser.or_else(|| (old.is_remote() && !is_remote).then(|| "postgres".to_owned()));
     let is_own_seed = is_copy || version > 0 && version == old.version;
     let old_bin_dir = section
         .optional_path("old_bin_dir", "\"/usr/lib/postgresql/15/bin\"")
         .unwrap_or_else(|| if is_own_seed { bin_dir.clone() } else { old.bin_dir.clone() });
     let jobs = section.optional_number("jobs", 1, 1024).map(small);
     let environment = section.texts("environment");
-    let replication = login(section.section("replication", None)).unwrap_or_else(|| old.replication.clone());
-    let patroni = patroni(section.section("patroni", None), true);
+    let replication = login(section.section("replication", None));
+    let patroni = patroni(section.section("patroni", None), true).filter(|_| !is_remote);
     let synchronous_standbys = section.optional_number("synchronous_standbys", 1, 64).map_or(0, small);
     let swap_ports = section.optional_truth("swap_ports");
     let enable_checksums = section.optional_truth("enable_checksums");
@@ -202,7 +234,13 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
         let message = format!("exceeds the number of new standbys ({})", nodes.len() - 1);
         section.fault("synchronous_standbys", message, "Lower the number, or add a [[cluster.new.node]].");
     }
-    let nodes = nodes.into_iter().map(|node| new_node(node, hosts, is_own_seed)).collect();
+    let nodes = Vec::from_iter(nodes.into_iter().map(|node| new_node(node, hosts, is_own_seed)));
+    let own = nodes.iter().find_map(|node| node.remote.clone());
+    let replication = replication.or(own).unwrap_or_else(|| match old.is_remote() {
+        // The provider's CA has not signed the certificates of the new hosts.
+        true => LoginSpec { sslmode: "require".to_owned(), sslrootcert: String::new(), ..old.replication.clone() },
+        false => old.replication.clone(),
+    });
     section.finish();
     NewSpec {
         version,
@@ -218,13 +256,18 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
         later: Vec::new(),
         enable_checksums,
         swap_ports,
+        superuser,
     }
 }
 
 /// Reads a new node. In a move or a copy it has only one directory and one configuration, so the file need not repeat
 /// them.
 fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_own_seed: bool) -> NewNodeSpec {
-    let Common { name, host, agent, address, port, socket_dir } = common(&mut section, hosts);
+    let Common { name, host, agent, address, port, socket_dir, remote } = common(&mut section, hosts);
+    if remote.is_some() {
+        section.finish();
+        return NewNodeSpec { name, host, agent, address, port, remote, ..NewNodeSpec::default() };
+    }
     let seed_example = "\"/var/lib/postgresql/15/ledger\"";
     let [borrow, replace] = ["borrow", "replace"].map(|key| section.optional_text(key, "\"ledger-old-3\""));
     let seed_dir = if is_own_seed || replace.is_some() {
@@ -259,6 +302,7 @@ fn new_node(mut section: Section<'_, '_>, hosts: &[HostSpec], is_own_seed: bool)
         tablespaces,
         borrow,
         replace,
+        remote,
     }
 }
 

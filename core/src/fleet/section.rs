@@ -368,6 +368,13 @@ impl<'r, 't> Section<'r, 't> {
             .is_some_and(|text| text.parse::<u64>().is_err())
     }
 
+    /// Whether a table in this list has the key.
+    pub(super) fn any_has(&self, list: &str, key: &str) -> bool {
+        let list = self.table.and_then(|table| table.get(list)?.get_ref().as_array());
+        let tables = list.into_iter().flat_map(|list| list.iter());
+        tables.filter_map(|one| one.get_ref().as_table()).any(|table| table.contains_key(key))
+    }
+
     /// Whether the file contains this table.
     pub(super) fn exists(&self) -> bool {
         self.table.is_some()

@@ -83,7 +83,7 @@ pub struct OldSpec {
     pub version: u32,
     /// Directory of its binaries on its own hosts.
     pub bin_dir: String,
-    /// The superuser as which the agents connect over the local socket.
+    /// The superuser as which the agents connect over the local socket, or the login of a remote cluster.
     pub superuser: String,
     /// How new nodes connect to old ones over the network.
     pub replication: LoginSpec,
@@ -97,6 +97,9 @@ pub struct OldSpec {
     pub patroni: Option<PatroniSpec>,
     /// The nodes. The check finds out which one is the primary; the file does not say it.
     pub nodes: Vec<OldNodeSpec>,
+    /// The file on the agent's host with the passwords that a remote cluster does not reveal. Empty: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub role_passwords: String,
 }
 
 /// The Patroni that runs a cluster, or will run it. Each host's `agent.toml` says how to reach a protected
@@ -151,6 +154,9 @@ pub struct OldNodeSpec {
     /// Patroni's REST API of this member. Empty: Patroni does not run the cluster.
     #[serde(default)]
     pub rest: String,
+    /// How the agent logs in to a remote node, which has no directories. None: the server runs on the agent's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<LoginSpec>,
 }
 
 /// The new cluster.
@@ -189,6 +195,9 @@ pub struct NewSpec {
     /// See [`ClusterSpec::swaps_ports`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub swap_ports: bool,
+    /// Its bootstrap superuser, if the old cluster is remote. None: that of the old cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub superuser: Option<String>,
 }
 
 /// One node of the new cluster: first a seed of the old major, then the new node itself.
@@ -229,6 +238,9 @@ pub struct NewNodeSpec {
     /// The old member that is removed to make room for this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replace: Option<String>,
+    /// How the agent logs in to a remote node, which has no directories. None: the server runs on the agent's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<LoginSpec>,
 }
 
 /// The path of one tablespace.
@@ -370,10 +382,11 @@ impl FleetSpec {
         self.hosts.iter().map(|host| (host.name.clone(), host.agent.clone())).collect()
     }
 
-    /// The hosts that another cluster uses, too, and on which this one has only poolers or balancers.
+    /// The hosts that another cluster uses, too, and on which this one has only poolers, balancers or remote nodes.
     pub fn shared_hosts(&self, cluster: &ClusterSpec) -> BTreeSet<String> {
-        let nodes = cluster.old.nodes.iter().map(|node| &node.host);
-        let nodes: BTreeSet<&String> = nodes.chain(cluster.new.nodes.iter().map(|node| &node.host)).collect();
+        let nodes = cluster.old.nodes.iter().filter(|node| node.remote.is_none()).map(|node| &node.host);
+        let new = cluster.new.nodes.iter().filter(|node| node.remote.is_none()).map(|node| &node.host);
+        let nodes: BTreeSet<&String> = nodes.chain(new).collect();
         let own = cluster.agents();
         let others = self.clusters.iter().filter(|other| other.name != cluster.name);
         let used = others.flat_map(|other| other.agents().into_keys());
@@ -404,7 +417,7 @@ impl ClusterSpec {
 
     /// The old node on the same host that corresponds to a new node. Several on one host correspond in their order.
     pub fn neighbor(&self, node: &NewNodeSpec) -> Option<&OldNodeSpec> {
-        let mut here = self.old.nodes.iter().filter(|old| old.host == node.host);
+        let mut here = self.old.nodes.iter().filter(|old| old.host == node.host && old.remote.is_none());
         match node.borrow.as_ref().or(node.replace.as_ref()) {
             Some(name) => here.find(|old| old.name == *name),
             None => here.nth(

@@ -6,6 +6,7 @@ use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::{Code, Diagnostic};
 
+use super::commands::remote;
 use super::draft::{Draft, reverse_tag};
 use super::subject::Subject;
 use super::table::{After, At, Each, Row, rows};
@@ -54,7 +55,7 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
     for row in rows() {
         for subject in subjects(row, cluster) {
             let after = bridged(after(row, cluster, subject.name()), &bridges);
-            if row.methods.contains(&cluster.method()) {
+            if row.applies_to(cluster) {
                 steps.extend(step(row, &draft, subject, after));
             } else {
                 // The steps of a copy are a branch beside those of a clone, which already follow the same steps.
@@ -117,6 +118,9 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
     let server = leader.server().ok_or("the old primary is not running")?;
     if cluster.is_borrowed(leader.spec) {
         return Err(format!("node {} is the primary, and cannot be borrowed", leader.spec.name));
+    }
+    if let Some(host) = view.outdated_agents().next() {
+        return Err(format!("the agent of host \"{host}\" does not support remote nodes"));
     }
     let upstream = view.upstream().unwrap_or(leader);
     if let Some(unknown) =
@@ -233,15 +237,19 @@ fn step(
             .replace("{old}", &draft.old_leader.name)
             .replace("{leader}", &source.unwrap_or(draft.new_leader).name)
     };
+    let remote = remote::description(row).filter(|_| row.is_remote(draft.cluster));
     Some(PlannedStep {
         id: row.id(subject.name()),
         phase: row.phase,
         host: host.clone(),
         agent: agent.clone(),
-        title: expand(row.title),
+        title: expand(remote.map_or(row.title, |remote| remote.title)),
         action: row.action.of(draft, subject)?,
-        commands: row.commands.of(draft, subject)?,
-        undo: row.undo.map(str::to_owned),
+        commands: match remote {
+            Some(remote) => (remote.commands)(draft),
+            None => row.commands.of(draft, subject)?,
+        },
+        undo: remote.map_or(row.undo, |remote| remote.undo).map(str::to_owned),
         waits_for: row.waits_for.map(expand),
         after,
         finish: row.finish,

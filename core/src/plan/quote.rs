@@ -2,10 +2,10 @@
 //!
 //! They are only shown. pgleap itself never runs them.
 
-use pgleap_common::quote::{conninfo_value, sh};
+use pgleap_common::quote::{conninfo, conninfo_value, sh};
 use pgleap_proto::node::Node;
 
-/// A psql command that runs statements over the node's own socket.
+/// A psql command that runs statements as the node's agent would.
 pub(super) fn psql(node: &Node, database: &str, statements: &[String]) -> String {
     let mut command = connection(node, database);
     for statement in statements {
@@ -20,6 +20,9 @@ pub(super) fn psql_script(node: &Node, database: &str, statements: &[String]) ->
 }
 
 fn connection(node: &Node, database: &str) -> String {
+    if let Some(login) = node.remote_login() {
+        return format!("psql -d {}", sh(&conninfo(&login, Some(database), "")));
+    }
     // psql reads a -d with '=' or a URI as a connection string, so pass an unusual name as one.
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let database = if database.chars().all(plain) {

@@ -1,11 +1,13 @@
 //! The step table: which steps an operation has, for which nodes, where they run, what they wait for and
 //! depend on, and how they are undone. Plans, dry runs, progress and `docs/steps.md` are generated from it.
 
+use pgleap_proto::node::Capability;
 use pgleap_proto::step::Action;
 
 use super::subject::Builder;
+use super::traffic::Side;
 use super::types::{Finish, Phase};
-use crate::fleet::Method;
+use crate::fleet::{ClusterSpec, Method};
 
 mod check;
 mod convert;
@@ -39,6 +41,9 @@ pub struct Row {
     pub finish: Finish,
     /// The methods that have this step. In the others, the steps after it follow those that it would have followed.
     pub methods: &'static [Method],
+    /// What it needs of the node on which it runs. A remote node has no step that needs its host, and `check` probes
+    /// the other capabilities.
+    pub needs: &'static [Capability],
     pub(super) action: Builder<Action>,
     pub(super) commands: Builder<Vec<String>>,
 }
@@ -120,6 +125,25 @@ pub fn rows() -> impl DoubleEndedIterator<Item = &'static Row> + Clone {
 }
 
 impl Row {
+    /// The cluster on whose node it runs. None: it runs on a pooler or balancer.
+    pub fn side(&self) -> Option<Side> {
+        match (self.at, self.each) {
+            (At::OldLeader | At::Upstream, _) | (At::Node, Each::Old | Each::Retired) => Some(Side::Old),
+            (At::Node, Each::Pooler | Each::Balancer) => None,
+            (At::NewLeader | At::Node, _) => Some(Side::New),
+        }
+    }
+
+    /// Whether it would run on a remote node.
+    pub(super) fn is_remote(&self, cluster: &ClusterSpec) -> bool {
+        self.side().is_some_and(|side| if side == Side::Old { cluster.old.is_remote() } else { cluster.new.is_remote() })
+    }
+
+    /// Whether the cluster's method and kind of nodes allow the step.
+    pub fn applies_to(&self, cluster: &ClusterSpec) -> bool {
+        self.methods.contains(&cluster.method()) && !(self.is_remote(cluster) && self.needs.contains(&Capability::Host))
+    }
+
     /// Whether several nodes have steps of this name, so that ids need the node's name.
     pub fn is_per_node(&self) -> bool {
         !matches!(self.each, Each::Leader | Each::UnderPatroni | Each::LeaderToPatroni)

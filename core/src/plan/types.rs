@@ -33,7 +33,7 @@ pub struct Plan {
     /// When agents protect the disk from the slots. None: the plan is of a version without such a guard.
     #[serde(default)]
     pub guard: Option<GuardSpec>,
-    /// Hosts of its poolers and balancers that other clusters use, too. Other operations may run there meanwhile.
+    /// Hosts of its poolers, balancers and remote nodes that other clusters use, too. Other operations may run there meanwhile.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub shared_hosts: BTreeSet<String>,
     /// The steps in the order in which they are shown. They run in this order where `after` leaves a choice.
@@ -62,6 +62,14 @@ impl Plan {
     /// Whether the new cluster is seeded by logical copy.
     pub fn is_copy(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
+    }
+
+    /// Whether a cluster is remote. Such a plan needs storage format 16.
+    pub fn has_remote(&self) -> bool {
+        self.steps.iter().any(|step| match &step.action.kind {
+            Some(Kind::CopyRows(copy)) => copy.cluster.as_ref().is_some_and(|cluster| cluster.has_remote()),
+            _ => false,
+        })
     }
 
     /// The step with this id.

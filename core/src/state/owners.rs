@@ -15,7 +15,7 @@ impl State {
             cluster.old.nodes.iter().map(|node| {
                 let place = Instance {
                     node: node.name.clone(),
-                    host: node.host.clone(),
+                    host: if node.remote.is_some() { &node.address } else { &node.host }.clone(),
                     port: node.port,
                     data_dir: node.data_dir.clone(),
                 };
@@ -74,7 +74,7 @@ fn seeds(operation: &Operation) -> Vec<Instance> {
 fn place(host: &str, node: &Node) -> Instance {
     Instance {
         node: node.name.clone(),
-        host: host.to_owned(),
+        host: if node.is_remote() { node.address.as_str() } else { host }.to_owned(),
         port: u16::try_from(node.port).unwrap_or_default(),
         data_dir: node.data_dir.clone(),
     }

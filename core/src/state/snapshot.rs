@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 13;
+const SNAPSHOT_VERSION: u32 = 14;
+/// What it writes while no plan has a remote node.
+const WITHOUT_REMOTE_NODES: u32 = 13;
 /// What it writes while the lag limits of no active operation have changed.
 const WITHOUT_CHANGED_LIMITS: u32 = 12;
 /// What it writes while no plan exchanges ports, or has a takeover of borrowed members.
@@ -67,8 +69,10 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.active().any(|operation| operation.traffic.has_changed_limits) {
+        let version = if self.operations.values().any(|operation| operation.plan.has_remote()) {
             SNAPSHOT_VERSION
+        } else if self.active().any(|operation| operation.traffic.has_changed_limits) {
+            WITHOUT_REMOTE_NODES
         } else if self.operations.values().any(|operation| operation.plan.needs_format_13()) {
             WITHOUT_CHANGED_LIMITS
         } else if self

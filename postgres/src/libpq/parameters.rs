@@ -1,11 +1,10 @@
 //! Connection parameters by libpq's rules: the connection string, then the service, then the environment.
 //! Errors never quote the connection string, which may contain a password.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use percent_encoding::percent_decode_str;
+use pgleap_common::conninfo::{Values, parse, unescaped};
 use pgleap_proto::node::Conninfo;
 
 /// The parameters that take effect. Each has the variable `PG` and its name without underscores, except as in [`variable`].
@@ -24,8 +23,6 @@ fn variable(name: &str) -> String {
         _ => format!("PG{}", name.replace('_', "").to_uppercase()),
     }
 }
-
-type Values = BTreeMap<String, String>;
 
 fn home() -> PathBuf {
     std::env::var_os("HOME").map_or_else(|| PathBuf::from("/"), PathBuf::from)
@@ -103,65 +100,6 @@ fn password_in(mut line: &str, login: [&str; 4]) -> Option<String> {
     Some(unescaped(line, |c| c == ':').0)
 }
 
-/// The text up to a terminator without a backslash, and what follows the terminator if there is one.
-fn unescaped(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>) {
-    let (mut value, mut rest) = (String::new(), text.chars());
-    while let Some(c) = rest.next() {
-        match c {
-            '\\' => value.extend(rest.next()),
-            c if is_end(c) => return (value, Some(rest.as_str())),
-            c => value.push(c),
-        }
-    }
-    (value, None)
-}
-
-fn parse(mut text: &str) -> Option<Values> {
-    if let Some(uri) = text.strip_prefix("postgresql://").or(text.strip_prefix("postgres://")) {
-        return parse_uri(uri);
-    }
-    let mut values = Values::new();
-    while !text.trim().is_empty() {
-        let (name, rest) =
-            text.split_once('=').filter(|(name, _)| !name.trim().contains(char::is_whitespace))?;
-        let (value, rest) = match rest.trim_start().strip_prefix('\'') {
-            Some(quoted) => Some(unescaped(quoted, |c| c == '\'')).filter(|(_, rest)| rest.is_some())?,
-            None => unescaped(rest.trim_start(), char::is_whitespace),
-        };
-        values.insert(name.trim().to_owned(), value);
-        text = rest.unwrap_or_default();
-    }
-    Some(values)
-}
-
-fn parse_uri(uri: &str) -> Option<Values> {
-    fn split(text: &str, at: char) -> (&str, &str) {
-        text.split_once(at).unwrap_or((text, ""))
-    }
-    let (login, rest) = uri.split_once('@').filter(|(login, _)| !login.contains('/')).unwrap_or(("", uri));
-    let ((user, password), (rest, query)) = (split(login, ':'), split(rest, '?'));
-    let (places, database) = split(rest, '/');
-    let (hosts, ports): (Vec<&str>, Vec<&str>) = places
-        .split(',')
-        .map(|place| match place.strip_prefix('[') {
-            Some(address) => (split(address, ']').0, split(address, ']').1.trim_start_matches(':')),
-            None => split(place, ':'),
-        })
-        .unzip();
-    let (hosts, ports) = (hosts.join(","), ports.join(","));
-    let parts =
-        [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
-    let parts = parts.into_iter().filter(|(_, value)| !value.is_empty()).map(Some);
-    let decoded = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
-    parts
-        .chain(query.split_terminator('&').map(|pair| pair.split_once('=')))
-        .map(|pair| match pair? {
-            ("ssl", "true") => Some(("sslmode".to_owned(), "require".to_owned())),
-            (name, value) => decoded(name).zip(decoded(value)),
-        })
-        .collect()
-}
-
 /// The user's file comes first. The system's directory depends on how libpq was built.
 fn service(name: &str) -> Result<Values, String> {
     let own =
@@ -193,25 +131,6 @@ fn service(name: &str) -> Result<Values, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn both_forms_give_the_same_parameters() {
-        for (uri, keywords) in [
-            ("postgresql://", " "),
-            (
-                "postgres://a%40b:p?w+%27@[::1]:6,h/d%20b?ssl=true",
-                r"user=a@b password = 'p?w+\'' host=::1,h port=6, dbname=d\ b sslmode=require",
-            ),
-            ("postgresql:///d?host=/run&user=a@b", "dbname='d'host=/run user=a@b"),
-        ] {
-            assert_eq!(parse(uri).unwrap(), parse(keywords).unwrap());
-        }
-        for malformed in
-            ["host='a", "host=a b", "password=a b port=1", "postgresql://h?sslmode", "postgresql://%ff"]
-        {
-            assert_eq!(parse(malformed), None, "{malformed}");
-        }
-    }
 
     #[test]
     fn password_files_have_wildcards_and_escapes() {

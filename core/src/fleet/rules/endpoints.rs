@@ -11,14 +11,18 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
     let mut hosts: BTreeMap<(&str, u16), String> = BTreeMap::new();
     for (c, cluster) in spec.clusters.iter().enumerate() {
         let old = cluster.old.nodes.iter().enumerate();
-        let old = old.map(|(n, node)| (&node.host, &node.address, node.port, old_path(c, n)));
+        let old = old.map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), old_path(c, n)));
         let new = cluster.new.nodes.iter().enumerate();
-        let new = new.map(|(n, node)| (&node.host, &node.address, node.port, new_path(c, n)));
-        for (host, address, port, node) in old.chain(new) {
+        let new = new.map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), new_path(c, n)));
+        for (host, address, port, is_remote, node) in old.chain(new) {
+            // A remote node uses no port of its agent's host.
+            let (host, key, hint) = match is_remote {
+                true => ("", "connection", "Give each node its own server."),
+                false => (host.as_str(), "port", "Give each node its own port."),
+            };
             check_address(reader, &format!("{node}.address"), address);
-            let path = format!("{node}.port");
-            let hint = "Give each node its own port.";
-            let by_host = hosts.get(&(host.as_str(), port)).filter(|_| !host.is_empty());
+            let path = format!("{node}.{key}");
+            let by_host = hosts.get(&(host, port)).filter(|_| !host.is_empty());
             let by_address = addresses.get(&(address.as_str(), port)).filter(|_| !address.is_empty());
             if let Some(other) = by_host {
                 let message = format!(

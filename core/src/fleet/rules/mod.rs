@@ -11,6 +11,7 @@ mod layout;
 mod names;
 mod paths;
 mod patroni;
+mod remote;
 mod rollout;
 mod traffic;
 mod versions;
@@ -20,9 +21,10 @@ use super::spec::FleetSpec;
 pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
 /// All rules, with those whose faults matter most first.
-const RULES: [fn(&FleetSpec, &Reader<'_>); 13] = [
+const RULES: [fn(&FleetSpec, &Reader<'_>); 14] = [
     names::apply,
     hosts::apply,
+    remote::apply,
     copy::apply,
     versions::apply,
     paths::apply,

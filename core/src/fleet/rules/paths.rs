@@ -9,6 +9,7 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
     for (c, cluster) in spec.clusters.iter().enumerate() {
         let (old, new) = (&cluster.old, &cluster.new);
         check(reader, &format!("cluster[{c}].old.bin_dir"), &old.bin_dir);
+        check(reader, &format!("cluster[{c}].old.role_passwords"), &old.role_passwords);
         let logins = [
             ("old.replication", &old.replication),
             ("old.rehearsal", &old.rehearsal),

@@ -6,6 +6,9 @@ use crate::fleet::NewNodeSpec;
 use pgleap_common::quote::{conninfo, sh};
 
 pub(in crate::plan) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
+    if draft.cluster.old.is_remote() {
+        return super::remote::dumps(draft, "restore these dumps into a temporary cluster, and remove it");
+    }
     let new = draft.cluster.new_node(node);
     let upstream = draft.cluster.rehearse_old(draft.schema_source());
     let scratch = "<scratch>";

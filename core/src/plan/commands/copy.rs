@@ -20,6 +20,9 @@ pub(in crate::plan) fn init_copy(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<S
 }
 
 pub(in crate::plan) fn copy_schema(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
+    if draft.cluster.old.is_remote() {
+        return super::remote::copy_schema(draft);
+    }
     let dump = |name: &String| {
         let source = conninfo(&draft.cluster.rehearse_old(draft.schema_source()), Some(name), "");
         format!(

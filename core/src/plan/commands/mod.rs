@@ -6,6 +6,7 @@
 pub(super) mod check;
 pub(super) mod convert;
 pub(super) mod copy;
+pub(super) mod remote;
 pub(super) mod replicate;
 pub(super) mod route;
 pub(super) mod same_host;
@@ -50,6 +51,9 @@ fn subscribe(
     slots: &[DatabaseSlot],
     name: &str,
 ) -> Vec<String> {
+    if node.is_remote() {
+        return remote::subscribe(node, publisher, slots, name);
+    }
     let role = [statements::create_subscription_owner(name), statements::let_subscription_owner_write(name)];
     let one = |slot: &DatabaseSlot| {
         let subscription = Subscription {

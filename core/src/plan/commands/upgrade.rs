@@ -215,15 +215,16 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
 pub(in crate::plan) fn analyze(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     // Since 18 pg_upgrade transfers statistics, except extended ones (pgupgrade.sgml, "Statistics").
     let has_statistics = PgVersion(draft.cluster.new.version).has(Feature::DumpedStatistics);
-    let missing = if has_statistics { " --missing-stats-only" } else { "" };
-    vec![format!(
-        "PGOPTIONS='-c default_statistics_target=1' {}{missing}",
-        analyze_fully(draft, node).concat()
-    )]
+    let missing = if has_statistics && node.remote.is_none() { " --missing-stats-only" } else { "" };
+    let commands = analyze_fully(draft, node).into_iter();
+    commands.map(|command| format!("PGOPTIONS='-c default_statistics_target=1' {command}{missing}")).collect()
 }
 
 pub(in crate::plan) fn analyze_fully(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<String> {
     let new = draft.cluster.new_node(node);
+    if new.is_remote() {
+        return draft.slots.iter().map(|slot| psql(&new, &slot.database, &["ANALYZE".to_owned()])).collect();
+    }
     vec![format!(
         "{} -h {} -p {} -U {} --all --jobs={} --analyze-only",
         program(&new, "vacuumdb"),

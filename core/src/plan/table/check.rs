@@ -1,5 +1,7 @@
 //! Steps of the check phase: test restores that leave nothing behind.
 
+use pgleap_proto::node::Capability::{CreateDatabases, CreateRoles};
+
 use super::Each::Leader;
 use super::Phase::Check;
 use super::{At, Row};
@@ -20,6 +22,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::Keep,
         methods: Method::RESTORING,
+        needs: &[CreateDatabases, CreateRoles],
         action: Builder::New(action::rehearse),
         commands: Builder::New(commands::check::rehearse),
     },
@@ -34,6 +37,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::Keep,
         methods: &[Method::Copy],
+        needs: &[],
         action: Builder::New(action::check_conversion),
         commands: Builder::New(commands::copy::check_conversion),
     },

@@ -1,6 +1,8 @@
 //! Steps of the convert phase, which turns the physical copy into a logical one: publications, slots,
 //! recovery to the exact LSN, promotion.
 
+use pgleap_proto::node::Capability::{CreateDatabases, CreateRoles, EventTriggers, Host, Origins, Publications, ReplicaMode, Replication, Subscriptions};
+
 use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};
 use super::Phase::{Convert, Seed};
@@ -26,6 +28,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Seed, "start_standby"), OfLeader(Seed, "check_upgrade"), OfLeader(Seed, "init_copy")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Publications, EventTriggers],
         action: Builder::New(action::publish),
         commands: Builder::New(commands::convert::publish),
     },
@@ -40,6 +43,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "publish")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[EventTriggers, CreateRoles, ReplicaMode],
         action: Builder::New(action::create_marker),
         commands: Builder::New(commands::route::create_marker),
     },
@@ -55,6 +59,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_marker")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::halt_standby),
         commands: Builder::New(commands::convert::halt),
     },
@@ -70,6 +75,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_marker"), All(Convert, "halt_standby")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::halt_standby),
         commands: Builder::New(commands::convert::halt),
     },
@@ -84,6 +90,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Convert, "halt_standby")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Replication],
         action: Builder::New(action::create_slots),
         commands: Builder::New(commands::convert::create_slots),
     },
@@ -100,6 +107,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_slots")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::recover_to),
         commands: Builder::New(commands::convert::recover_to),
     },
@@ -115,6 +123,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "recover_to")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::clean_promoted),
         commands: Builder::New(commands::convert::clean_promoted),
     },
@@ -129,6 +138,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "recover_to")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::drop_seed_slot),
         commands: Builder::New(commands::convert::drop_slot),
     },
@@ -143,6 +153,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "recover_to"), Same(Seed, "start_standby")],
         finish: Finish::Keep,
         methods: Method::PHYSICAL,
+        needs: &[Host],
         action: Builder::New(action::start_seed),
         commands: Builder::New(commands::convert::follow),
     },
@@ -157,6 +168,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "create_slots")],
         finish: Finish::Keep,
         methods: &[Method::Copy],
+        needs: &[CreateDatabases, CreateRoles, Subscriptions, Origins],
         action: Builder::New(action::copy_schema),
         commands: Builder::New(commands::copy::copy_schema),
     },
@@ -171,6 +183,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Convert, "copy_schema")],
         finish: Finish::Keep,
         methods: &[Method::Copy],
+        needs: &[Subscriptions, Publications, Replication],
         action: Builder::New(action::copy_rows),
         commands: Builder::New(commands::copy::copy_rows),
     },

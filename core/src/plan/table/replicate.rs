@@ -1,5 +1,7 @@
 //! Steps of the replicate phase: enable the subscriptions, catch up, analyze, and validate the rows.
 
+use pgleap_proto::node::Capability::{Monitor, Origins, Subscriptions};
+
 use super::After::Leader as OfLeader;
 use super::Each::Leader;
 use super::Phase::{Replicate, Upgrade};
@@ -22,6 +24,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Upgrade, "analyze"), OfLeader(Upgrade, "create_marker")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Subscriptions, Origins],
         action: Builder::New(action::subscribe),
         commands: Builder::New(commands::replicate::subscribe),
     },
@@ -36,6 +39,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "subscribe")],
         finish: Finish::Keep,
         methods: Method::ALL,
+        needs: &[Subscriptions],
         action: Builder::New(action::enable_subscriptions),
         commands: Builder::New(commands::replicate::enable),
     },
@@ -52,6 +56,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "enable_subscriptions")],
         finish: Finish::Keep,
         methods: Method::ALL,
+        needs: &[Monitor],
         action: Builder::New(action::catch_up),
         commands: Builder::New(commands::replicate::catch_up),
     },
@@ -66,6 +71,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "catch_up")],
         finish: Finish::Keep,
         methods: Method::ALL,
+        needs: &[],
         action: Builder::New(action::analyze_fully),
         commands: Builder::New(commands::upgrade::analyze_fully),
     },
@@ -80,6 +86,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "catch_up"), OfLeader(Replicate, "analyze")],
         finish: Finish::Keep,
         methods: Method::ALL,
+        needs: &[],
         action: Builder::New(action::validate),
         commands: Builder::New(commands::replicate::validate),
     },

@@ -1,5 +1,7 @@
 //! Steps of the retire phase, in which the retired cluster is stopped, converted or removed.
 
+use pgleap_proto::node::Capability::{Host};
+
 use super::Phase::Retire;
 use super::{At, Each, Row};
 use crate::fleet::Method;
@@ -19,6 +21,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::StopOld,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::Old(action::retire_old),
         commands: Builder::Old(commands::route::retire_old),
     },
@@ -33,6 +36,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::StopNew,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::retire_new),
         commands: Builder::New(commands::route::retire_new),
     },
@@ -47,6 +51,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::Convert,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::convert_member),
         commands: Builder::New(commands::same_host::convert_member),
     },
@@ -61,6 +66,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::RemoveOld,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::remove_old),
         commands: Builder::New(commands::same_host::remove_old),
     },
@@ -75,6 +81,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::TakeService,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::take_rest_port),
         commands: Builder::New(commands::same_host::take_rest_port),
     },
@@ -89,6 +96,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::TakeService,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::take_service),
         commands: Builder::New(commands::same_host::take_service),
     },
@@ -103,6 +111,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[],
         finish: Finish::TakePort,
         methods: Method::ALL,
+        needs: &[Host],
         action: Builder::New(action::take_port),
         commands: Builder::New(commands::same_host::take_port),
     },

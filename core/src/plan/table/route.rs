@@ -1,5 +1,7 @@
 //! Steps of the route phase, which prepares to move reads and writes in both directions.
 
+use pgleap_proto::node::Capability::{EventTriggers, Monitor, Origins, Publications, Replication, Subscriptions, Terminate};
+
 use super::After::{All, Leader as OfLeader};
 use super::Each::Leader;
 use super::Phase::{Replicate, Route, Upgrade};
@@ -25,6 +27,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Replicate, "validate")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Publications, EventTriggers],
         action: Builder::New(action::reverse_publish),
         commands: Builder::New(commands::route::publish),
     },
@@ -39,6 +42,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "publish")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Replication],
         action: Builder::New(action::reverse_slots),
         commands: Builder::New(commands::route::create_slots),
     },
@@ -53,6 +57,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "create_slots")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Subscriptions, Origins],
         action: Builder::New(action::reverse_subscribe),
         commands: Builder::New(commands::route::subscribe),
     },
@@ -67,6 +72,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[OfLeader(Route, "subscribe")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Replication, Monitor, Terminate],
         action: Builder::Old(action::monitor_old),
         commands: Builder::Old(commands::route::monitor_old),
     },
@@ -85,6 +91,7 @@ pub(super) static ROWS: &[Row] = &[
         ],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[Replication, Monitor, Terminate],
         action: Builder::New(action::monitor_new),
         commands: Builder::New(commands::route::monitor_new),
     },
@@ -99,6 +106,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[],
         action: Builder::Pooler(action::stage_pooler),
         commands: Builder::Pooler(commands::route::stage_pooler),
     },
@@ -113,6 +121,7 @@ pub(super) static ROWS: &[Row] = &[
         after: &[All(Route, "keep_traffic")],
         finish: Finish::TakeBack,
         methods: Method::ALL,
+        needs: &[],
         action: Builder::Balancer(action::stage_balancer),
         commands: Builder::Balancer(commands::route::stage_balancer),
     },
