@@ -98,6 +98,9 @@ codes! {
     CheckCopy = 1033,
     CheckUntestedMajor = 1034,
     CheckKeyRanges = 1035,
+    CheckRemoteAccess = 1036,
+    CheckRemoteTarget = 1037,
+    CheckRemoteLimits = 1038,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,

@@ -27,6 +27,9 @@ struct Layer {
 
 pub(super) async fn facts(config: &AgentConfig, query: &AdmissionQuery) -> Result<AdmissionFacts> {
     let node = required(&query.node, "node")?;
+    if node.is_remote() {
+        return of_remote(node, query).await;
+    }
     let session = sql::connect_any(node).await.ok();
     let layers = layers(config, node, query, session.as_ref()).await?;
     let setting = |name: &str| layers.iter().find_map(|layer| layer.settings.get(name));
@@ -48,6 +51,17 @@ pub(super) async fn facts(config: &AgentConfig, query: &AdmissionQuery) -> Resul
         let [plain_method, tls_method] =
             [false, true].map(|tls| hba::method(rules, node.major, &arrival, tls).unwrap_or_default());
         facts.admissions.push(Admission { plain_method, tls_method, role });
+    }
+    Ok(facts)
+}
+
+/// Its rules and passwords cannot be read, so the methods stay unknown.
+async fn of_remote(node: &Node, query: &AdmissionQuery) -> Result<AdmissionFacts> {
+    let session = sql::connect_any(node).await?;
+    let rules = format!("the provider's rules for node {}", node.name);
+    let mut facts = AdmissionFacts { rules, ssl: Some(true), ..AdmissionFacts::default() };
+    for arrival in &query.arrivals {
+        facts.admissions.push(Admission { role: role(&session, arrival).await?, ..Admission::default() });
     }
     Ok(facts)
 }
@@ -144,7 +158,9 @@ const ROLE: &str = "WITH RECURSIVE up(oid) AS (SELECT oid FROM pg_roles WHERE ro
       WHERE datname::text = $2)";
 
 async fn role(session: &Session, arrival: &Arrival) -> Result<Option<LoginRole>> {
-    let rows = session.fetch(ROLE, &[&arrival.user, &arrival.database]).await;
+    // pg_roles masks every password, which then counts as one that suits all methods.
+    let sql = ROLE.replace("pg_authid", if session.is_remote() { "pg_roles" } else { "pg_authid" });
+    let rows = session.fetch(&sql, &[&arrival.user, &arrival.database]).await;
     let rows = rows.with_context(|| format!("could not read role \"{}\"", arrival.user))?;
     Ok(rows.first().map(|row| LoginRole { groups: row.get(0), encryption: row.get(1) }))
 }

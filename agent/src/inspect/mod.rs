@@ -11,6 +11,7 @@ pub mod lag;
 mod outage;
 mod patroni;
 mod reach;
+mod remote;
 pub mod statements;
 
 use std::path::Path;
@@ -91,6 +92,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         poolers,
         balancers,
         unreadable_files,
+        knows_remote_nodes: true,
         ..InspectReply::default()
     }
 }
@@ -153,6 +155,9 @@ async fn balancer_facts(balancer: &Balancer) -> BalancerFacts {
 
 async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     let Some(node) = &query.node else { return NodeFacts::default() };
+    if node.is_remote() {
+        return Box::pin(remote::node_facts(config, node, query)).await;
+    }
     let mut places = vec![node.data_dir.clone(), node.bin_dir.clone(), node.socket_dir.clone()];
     places.extend(node.tablespaces.iter().map(|space| space.to.clone()));
     places.extend((!node.wal_dir.is_empty()).then(|| node.wal_dir.clone()));
@@ -226,7 +231,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         }
     }
     if binaries.missing.is_empty() {
-        facts.reach = join_all(query.reach.iter().map(|target| reach::facts(node, target))).await;
+        facts.reach = join_all(query.reach.iter().map(|target| reach::facts(node, target, query.reaches_remote))).await;
     }
     facts.binaries = Some(binaries);
     if let Some(patroni) = &node.patroni {

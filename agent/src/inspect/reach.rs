@@ -10,15 +10,17 @@ use pgleap_system::error::{Code, StepError};
 const UNREACHABLE_MESSAGES: [&str; 6] =
     ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"];
 
-pub(super) async fn facts(node: &Node, target: &Conninfo) -> ReachFacts {
+/// A remote server accepts only logical replication connections.
+pub(super) async fn facts(node: &Node, target: &Conninfo, is_remote: bool) -> ReachFacts {
+    let sender = if is_remote { Kind::Logical("postgres") } else { Kind::Physical };
     let client = Kind::Client("postgres");
     let (sql, replication) = tokio::join!(
         try_statement(node, target, client, "SELECT 1"),
-        try_statement(node, target, Kind::Physical, "IDENTIFY_SYSTEM")
+        try_statement(node, target, sender, "IDENTIFY_SYSTEM")
     );
     let without_password = Conninfo { passfile: "/nonexistent".to_owned(), ..target.clone() };
     let passwordless =
-        sql.is_none() && try_statement(node, &without_password, client, "SELECT 1").await.is_none();
+        !is_remote && sql.is_none() && try_statement(node, &without_password, client, "SELECT 1").await.is_none();
     let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
     let replication_error = text(&replication);
     let lowercase = replication_error.to_lowercase();

@@ -106,7 +106,8 @@ async fn run(node: &Node, request: &StatementsRequest) -> Result<f64> {
         .await
         .with_context(context)?;
     work_as(&session, role).await.with_context(context)?;
-    let authorization = format!("SET LOCAL SESSION AUTHORIZATION {}", ident(role));
+    let what = if node.is_remote() { "ROLE" } else { "SESSION AUTHORIZATION" };
+    let authorization = format!("SET LOCAL {what} {}", ident(role));
     session.batch_execute(&authorization).await.with_context(context)?;
     let started = Instant::now();
     session.batch_execute(&request.sql).await.with_context(context)?;
@@ -124,8 +125,11 @@ async fn work_as(session: &Session, role: &str) -> std::result::Result<(), tokio
 
 async fn statistics(node: &Node) -> Result<Option<Statistics>> {
     let any = sql::connect_any(node).await?;
-    let databases =
-        "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY datname <> 'postgres', datname";
+    let databases = concat!(
+        "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT ",
+        pgleap_postgres::is_providers_database!(),
+        " ORDER BY datname <> 'postgres', datname"
+    );
     let databases = any.query(databases, &[]).await.with_context(|| "could not list databases")?;
     for database in databases.iter().map(|row| row.get::<_, String>(0)) {
         let session = sql::connect(node, &database).await?;
@@ -146,9 +150,10 @@ async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatemen
         "SELECT d.datname::text, r.rolname::text, s.query, s.calls::float8, mean_ms \
          FROM {}.pg_stat_statements s JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.userid, \
            float8(coalesce(to_jsonb(s) -> 'mean_exec_time', to_jsonb(s) -> 'mean_time')) AS mean_ms \
-         WHERE s.query ~* {} AND d.datallowconn {end}",
+         WHERE s.query ~* {} AND d.datallowconn AND NOT {} {end}",
         ident(&statistics.schema),
-        literal(PLANNED)
+        literal(PLANNED),
+        pgleap_postgres::is_providers_database!()
     );
     let rows = statistics.session.query(&sql, &[]).await;
     let rows = rows.with_context(|| "could not read pg_stat_statements")?;

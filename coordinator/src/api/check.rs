@@ -66,7 +66,7 @@ struct Run {
 
 impl Run {
     async fn execute(mut self, quick: bool) -> Option<()> {
-        let facts = self.api.agents.facts(&self.cluster).await;
+        let facts = self.api.agents.facts_with(&self.cluster, self.operation.is_none()).await;
         if let Some(operation) = self.operation.clone() {
             let traffic = self.api.live.traffic_now(&operation.id);
             let inputs =

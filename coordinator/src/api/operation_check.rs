@@ -166,6 +166,7 @@ impl Health<'_> {
         for (_, kind) in self.done() {
             let node = match kind {
                 Kind::StartLeader(start) => &start.node,
+                Kind::InitCopy(copy) if copy.node.as_ref().is_some_and(Node::is_remote) => &copy.node,
                 Kind::StartReplica(start) => &start.node,
                 Kind::CreateSlots(create) => &create.node,
                 _ => continue,

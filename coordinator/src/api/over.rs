@@ -62,7 +62,9 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
             .to_owned(),
     ];
     let (leader, major) = (&topology.new.what, operation.plan.new_major);
-    left.push(if leader.patroni.is_some() {
+    left.push(if leader.is_remote() {
+        format!("failover: check at the provider that {} has a standby", leader.name)
+    } else if leader.patroni.is_some() {
         format!("start at boot: enable Patroni's unit on the hosts of {new}")
     } else if leader.config_file.starts_with(&format!("/etc/postgresql/{major}/")) {
         format!(
@@ -95,6 +97,9 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     }
     left.push(servers(operation, &names(topology, Side::Old), "old"));
     left.extend(old_data(operation));
+    left.extend(operation.plan.has_remote().then(|| {
+        "passwords: change those of pgleap's logins, and remove the file role_passwords".to_owned()
+    }));
     let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
     if !has_port && topology.swaps_ports() {
         left.push(format!(
@@ -169,7 +174,10 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
 /// What to do about the servers of the retired cluster.
 fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
     let stopped = operation.traffic.finish.as_ref().is_some_and(|order| order.decommission);
-    if operation.plan.borrows()
+    let retired = operation.traffic.writer.other();
+    if operation.plan.traffic_topology().is_some_and(|topology| topology.leader(retired).what.is_remote()) {
+        format!("the {side} servers ({nodes}) are still running: take a final snapshot, and delete them at the provider")
+    } else if operation.plan.borrows()
         || operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.remove_old)
     {
         "the old data is removed from the hosts of the new nodes: remove the old services and their configuration".to_owned()

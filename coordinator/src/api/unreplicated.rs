@@ -105,6 +105,18 @@ pub(super) fn blockers(
             .with_hint("Connect them to the current primary, or drop unused slots.")
     });
 
+    // Nothing is handed over to or from a remote node.
+    let has_remote = topology.cluster.has_remote();
+    let staying = source.neighbors.clone().filter(|_| has_remote).unwrap_or_default();
+    let by_hand = |error: Diagnostic| error.with_hint("Create them on the other cluster yourself, or drop them.");
+    let slots = staying.consumers.iter().map(|one| format!("slot \"{}\" in database \"{}\"", one.slot, one.database));
+    let message = "logical slots cannot be moved to or from a remote node";
+    let down = if has_remote { to_blocker(message, Some(CONSUMERS), slots.collect(), &by_hand) } else { down };
+    let incoming = staying.subscriptions.iter();
+    let incoming = incoming.map(|one| format!("subscription \"{}\" in database \"{}\"", one.name, one.database));
+    let message = "subscriptions cannot be moved to or from a remote node";
+    let incoming = to_blocker(message, Some(SUBSCRIPTIONS), incoming.collect(), &by_hand);
+
     // The target reads its own copy to compare it, so the limits apply to both clusters.
     let both = |copies: fn(&DatabaseFacts) -> bool| {
         target.is_some_and(|target| {
@@ -114,7 +126,7 @@ pub(super) fn blockers(
     let large = large.filter(|_| !both(|database| database.copies_large_objects));
     let copies_unlogged = replicates_ddl && both(|database| database.copies_unlogged_tables);
     let unlogged = unlogged.filter(|_| !copies_unlogged && !unlogged_are_empty(source, target));
-    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl), down]
+    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl), down, incoming]
         .into_iter()
         .flatten()
         .collect()

@@ -47,6 +47,11 @@ fn ended_operations(state: &State, operations: Vec<String>) -> Vec<String> {
     operations.into_iter().filter(ended).collect()
 }
 
+/// Whether the host takes part in an operation with remote nodes. An older agent would take them for local ones.
+fn meets_remote_nodes(state: &State, host: &str) -> bool {
+    state.active().any(|one| one.plan.has_remote() && one.plan.steps.iter().any(|step| step.host == host))
+}
+
 /// The coordinator that makes the handshake, and the log that records it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Handshake<'a> {
@@ -75,13 +80,16 @@ impl Handshake<'_> {
         let _turn = turn.lock().await;
         loop {
             let known = self.raft.latest().state.agents.get(host).cloned();
-            let HelloReply { identity, remembers, version, operations, .. } =
+            let HelloReply { identity, remembers, version, operations, knows_remote_nodes, .. } =
                 self.ask(host, address, HelloRequest { known: known.clone(), offers: true }).await?;
             let Some(seen) = identity else {
                 return Err(format!(
                     "pgleap-agent {version} does not report its identity and must be updated"
                 ));
             };
+            if !knows_remote_nodes && meets_remote_nodes(&self.raft.latest().state, host) {
+                return Err(format!("pgleap-agent {version} does not support remote nodes and must be updated"));
+            }
             let meant = Meant::from(&seen);
             let same = |known: &AgentIdentity| remembers && Meant::from(known) == meant;
             let recorded = match (&known, record) {

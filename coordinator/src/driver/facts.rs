@@ -17,7 +17,14 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 impl Agents {
     /// Inspects the cluster through its agents. For an unreachable agent, the facts hold the reason.
     pub async fn facts(&self, cluster: &ClusterSpec) -> Facts {
-        let facts = self.facts_by(cluster, queries(cluster)).await;
+        self.facts_with(cluster, true).await
+    }
+
+    /// Remote nodes are probed only for the start of an operation.
+    pub(crate) async fn facts_with(&self, cluster: &ClusterSpec, probes: bool) -> Facts {
+        let mut requests = queries(cluster);
+        requests.values_mut().flat_map(|request| &mut request.nodes).for_each(|query| query.probe &= probes);
+        let facts = self.facts_by(cluster, requests).await;
         Facts { logins: self.first_logins(cluster, &facts).await.unwrap_or_default(), ..facts }
     }
 

@@ -177,7 +177,7 @@ fn early_new_primary(
     seen: &[NodeReport<'_>],
 ) -> Result<Primary, Diagnostic> {
     if operation.may_fail_over(Side::New) {
-        let NodeReport { at, reply, .. } = only_primary(Side::New, seen)?;
+        let NodeReport { at, reply, .. } = only_primary(topology, Side::New, seen)?;
         return Ok(Primary { node: at.what.name.clone(), timeline: reply.timeline, fork: None });
     }
     // Only a reply shows that its agent can handle the failover.

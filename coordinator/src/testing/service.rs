@@ -161,6 +161,7 @@ impl<B: Backend> Agent for Services<B> {
             remembers: self.0.handshake(request.into_inner().known),
             identity: Some(self.0.identity()),
             operations: Vec::new(),
+            knows_remote_nodes: true,
         }))
     }
 

@@ -21,6 +21,8 @@ pub struct Check {
     pub name: &'static str,
     /// The methods to which it applies.
     pub methods: &'static [Method],
+    /// What it needs besides the catalogs of the old primary, which every role can read.
+    pub needs: &'static [Need],
     /// What it verifies, for `pgleap explain`.
     pub verifies: &'static str,
     /// Why it matters.
@@ -29,6 +31,39 @@ pub struct Check {
     pub hint: &'static str,
     /// Evaluates the facts.
     pub run: fn(&View<'_>) -> Verdict,
+}
+
+/// What a check needs in order to run, or to apply at all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// A role that sees all settings and sessions.
+    Monitor,
+    /// A fleet file, and the reports of its agents.
+    Agents,
+    /// The same in order to pass. The primary alone can show problems.
+    AgentsToPass,
+    /// An old cluster that is not remote.
+    OldHosts,
+    /// A new cluster that is not remote.
+    NewHosts,
+    /// A remote old cluster.
+    RemoteOld,
+    /// A remote new cluster.
+    RemoteNew,
+}
+
+impl Check {
+    /// Whether it matters for the cluster's method and kind of nodes.
+    pub(super) fn applies_to(&self, cluster: &ClusterSpec) -> bool {
+        let is_met = |need: &Need| match need {
+            Need::Monitor | Need::Agents | Need::AgentsToPass => true,
+            Need::OldHosts => !cluster.old.is_remote(),
+            Need::NewHosts => !cluster.new.is_remote(),
+            Need::RemoteOld => cluster.old.is_remote(),
+            Need::RemoteNew => cluster.new.is_remote(),
+        };
+        self.methods.contains(&cluster.method()) && self.needs.iter().all(is_met)
+    }
 }
 
 /// The verdict of a check: the problems found. None: the facts that it needs are missing, and another check
@@ -120,6 +155,14 @@ impl Problem {
         Problem { removes: removes.into_iter().collect(), instead: instead.into(), ..self }
     }
 
+    /// Only its provider can change the settings of a remote cluster.
+    fn with_parameters_of(mut self, cluster: &ClusterSpec) -> Problem {
+        if cluster.old.is_remote() && !self.settings.is_empty() {
+            self.hint = Vec::from_iter(self.settings.drain().map(|(name, value)| parameter_hint(&name, &value))).join(" ");
+        }
+        self
+    }
+
     /// Replaces a hint that would remove something that an operation or a cluster uses.
     fn protecting(mut self, owners: &Owners) -> Problem {
         if let Some(owner) = self.removes.iter().find_map(|thing| owners.of(thing)) {
@@ -127,6 +170,12 @@ impl Problem {
         }
         self
     }
+}
+
+/// How to change a setting of a remote node that needs a restart. A number is the minimum.
+pub(super) fn parameter_hint(name: &str, value: &str) -> String {
+    let (least, on_rds) = if name == "wal_level" { ("", "rds.logical_replication = 1 ") } else { ("at least ", "") };
+    format!("Set {name} to {least}{value} at the provider (on RDS: {on_rds}in the parameter group), and restart the instance.")
 }
 
 /// Name of the one finding that lists the checks which could not run.
@@ -154,7 +203,7 @@ fn evaluate<'t>(
     let view = View { owners, ..View::new(cluster, facts) };
     let mut findings = Vec::new();
     let mut skipped = Vec::new();
-    for check in checks.filter(|check| check.methods.contains(&cluster.method())) {
+    for check in checks.filter(|check| check.applies_to(cluster)) {
         match (check.run)(&view) {
             None => skipped.push(check.name),
             Some(problems) if problems.is_empty() => {
@@ -162,7 +211,7 @@ fn evaluate<'t>(
                 findings.push(finding(check.name, check.why, fine));
             }
             Some(problems) => {
-                let protected = problems.into_iter().map(|problem| problem.protecting(owners));
+                let protected = problems.into_iter().map(|problem| problem.protecting(owners).with_parameters_of(cluster));
                 findings.extend(protected.map(|problem| finding(check.name, check.why, problem)));
             }
         }

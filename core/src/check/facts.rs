@@ -49,12 +49,15 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
         // Reverse replication connects to the new primary, which usually is not running yet. A refused
         // connection proves that the network allows it.
         let reach = cluster.new_leader().map(|leader| cluster.reach_back(leader)).into_iter().collect();
-        let fence_logins = vec![cluster.old.replication.user.clone(), cluster.new.replication.user.clone()];
+        let mut fence_logins = vec![cluster.old.replication.user.clone()];
+        fence_logins.extend((!cluster.new.is_remote()).then(|| cluster.new.replication.user.clone()));
         let query = NodeQuery {
             node: Some(cluster.old_node(node)),
             reach,
             fence_logins,
             measure_writes: true,
+            probe: node.remote.is_some(),
+            reaches_remote: node.remote.is_some(),
             copy: cluster.copy.clone(),
             ..NodeQuery::default()
         };
@@ -62,6 +65,21 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
     }
     for (index, node) in cluster.new.nodes.iter().enumerate() {
         let mut reach: Vec<_> = cluster.old.nodes.iter().map(|old| cluster.reach_old(old)).collect();
+        if node.remote.is_some() {
+            // It has no seed.
+            add_query(&node.host, NodeQuery::default());
+            let query = NodeQuery {
+                node: Some(cluster.new_node(node)),
+                reach,
+                fence_logins: vec![cluster.new.replication.user.clone()],
+                expect_absent: true,
+                probe: true,
+                reaches_remote: true,
+                ..NodeQuery::default()
+            };
+            add_query(&node.host, query);
+            continue;
+        }
         // Standbys will stream from the new primary, which usually is not running yet. Any response from
         // its address, even a refusal, proves that the network allows it.
         reach.extend(cluster.new_leader().filter(|_| index > 0).map(|leader| cluster.reach_new(leader)));
@@ -70,6 +88,7 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
             reach,
             expect_absent: true,
             seed_patroni: cluster.seed_patroni(node),
+            reaches_remote: cluster.old.is_remote(),
             ..NodeQuery::default()
         };
         let new =
@@ -163,7 +182,7 @@ impl<'a> View<'a> {
     /// first replica that streams, else the primary.
     pub fn upstream(&self) -> Option<&OldView<'a>> {
         let leader = self.leader()?;
-        if self.cluster.borrows() {
+        if self.cluster.borrows() || self.cluster.old.is_remote() {
             return Some(leader);
         }
         let adopted = self.new.first().and_then(NewView::seed_server).and_then(|server| {
@@ -194,6 +213,12 @@ impl<'a> View<'a> {
         leader.is_some_and(|facts| !facts.scope.is_empty() && Some(facts.scope.as_str()) == scope)
     }
 
+    /// The hosts whose agents would take a remote node of the cluster for a local one.
+    pub fn outdated_agents(&self) -> impl Iterator<Item = &String> {
+        let replies = self.facts.replies.iter().filter(|_| self.cluster.old.is_remote());
+        replies.filter(|(_, reply)| !reply.knows_remote_nodes).map(|(host, _)| host)
+    }
+
     /// Facts of a host.
     pub fn host(&self, name: &str) -> Option<&'a HostFacts> {
         self.facts.replies.get(name).and_then(|reply| reply.host.as_ref())
@@ -211,6 +236,11 @@ impl<'a> NewView<'a> {
     /// The Patroni of the seed. None: Patroni does not run the seed, or the agent is unreachable.
     pub fn seed_patroni(&self) -> Option<&'a PatroniSeed> {
         self.seed.and_then(|facts| facts.patroni_seed.as_ref())
+    }
+
+    /// The running server of a remote node.
+    pub fn remote_server(&self) -> Option<&'a ServerFacts> {
+        self.node.filter(|_| self.spec.remote.is_some())?.server.as_ref()
     }
 
     /// The running server of the seed.

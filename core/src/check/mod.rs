@@ -24,7 +24,7 @@ pub use describe::describe;
 pub use direct_clients::{DIRECT_CLIENT_PREFIX, DIRECT_CLIENTS, Group, direct_clients};
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
-pub use evaluate::{Check, Problem, Verdict, run, run_some};
+pub use evaluate::{Check, Need, Problem, Verdict, run, run_some};
 pub use facts::{Facts, NewView, OldView, View, queries, replicated};
 pub use logins::Logins;
 pub use ready::{Unready, ready};

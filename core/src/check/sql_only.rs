@@ -5,19 +5,10 @@ use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::node::ControlData;
 
-use super::evaluate::{NOT_CHECKED, finding};
+use super::evaluate::{NOT_CHECKED, Need, finding};
 use super::owners::Owners;
 use super::{Facts, Problem, TABLE, run_some};
 use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
-
-/// These need only what every role can read.
-const ANY_ROLE: &str = "old-major minor-faults reindex wal-level slots senders way-back wal-retention throughput databases replica-identity \
-    generated-columns row-security search-path prepared-transactions restrictions column-types pg-upgrade unlogged-tables \
-    unlogged-references large-objects materialized-views sequences key-ranges replica-triggers apply-privileges event-triggers locale untested-major";
-const SUPERUSER: &str =
-    "connections pending-restart long-transactions subscriptions other-replication schedulers";
-/// These can find problems on the primary, but need other hosts to pass.
-const PARTIAL: &str = "latest-minor synchronous replica-lag leftovers tablespaces checksums collations";
 
 /// Checks an upgrade of the primary at `host` to the major version `to`. The last findings name every check that was not
 /// run completely.
@@ -49,30 +40,24 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
         ..Facts::default()
     };
 
-    let is_in = |list: &str, name: &str| list.split_whitespace().any(|listed| listed == name);
-    let lists = [ANY_ROLE, PARTIAL, if is_superuser { SUPERUSER } else { "" }];
-    let mut findings = run_some(
-        &cluster,
-        &facts,
-        &Owners::default(),
-        &Vec::from_iter(lists.iter().flat_map(|list| list.split_whitespace())),
-    );
+    let needs = |name: &str, need: Need| TABLE.iter().any(|check| check.name == name && check.needs.contains(&need));
+    let all = TABLE.iter().filter(|check| check.applies_to(&cluster)).map(|check| check.name);
+    let can_run = |name: &&str| !needs(name, Need::Agents) && (is_superuser || !needs(name, Need::Monitor));
+    let mut findings = run_some(&cluster, &facts, &Owners::default(), &Vec::from_iter(all.clone().filter(can_run)));
     findings.retain(|found| {
         found.check != NOT_CHECKED
-            && !(found.severity() == Severity::Ok && (!is_complete || is_in(PARTIAL, &found.check)))
+            && !(found.severity() == Severity::Ok && (!is_complete || needs(&found.check, Need::AgentsToPass)))
     });
     for found in &mut findings {
         found.cure =
             found.cure.replace(&format!("pgleap check {host} "), &format!("pgleap check URI --to {to} "));
     }
-    let unseen = TABLE
-        .iter()
-        .filter(|check| check.methods.contains(&cluster.method()))
-        .map(|check| check.name)
-        .filter(|name| is_in(PARTIAL, name) || findings.iter().all(|found| found.check != *name));
-    let (privileged, of_hosts): (Vec<&str>, Vec<&str>) = unseen
-        .chain(["rehearsal"])
-        .partition(|name| (is_in(SUPERUSER, name) || !is_complete && is_in(ANY_ROLE, name)) && !is_superuser);
+    let unseen = all.filter(|name| needs(name, Need::AgentsToPass) || findings.iter().all(|found| found.check != *name));
+    let (privileged, mut of_hosts): (Vec<&str>, Vec<&str>) = unseen.partition(|name| {
+        let needs_hosts = needs(name, Need::Agents) || needs(name, Need::AgentsToPass);
+        (needs(name, Need::Monitor) || !is_complete && !needs_hosts) && !is_superuser
+    });
+    of_hosts.push("rehearsal");
     for (names, need, hint) in [
         (privileged, "a superuser", "Connect as a superuser to include them."),
         (

@@ -26,11 +26,15 @@ fn unverified(message: String) -> Diagnostic {
 }
 
 /// The only node of a cluster that runs as a primary.
-pub fn only_primary<'a>(side: Side, observed: &[NodeReport<'a>]) -> Result<NodeReport<'a>, Diagnostic> {
+pub fn only_primary<'a>(topology: &TrafficTopology, side: Side, observed: &[NodeReport<'a>]) -> Result<NodeReport<'a>, Diagnostic> {
     let is_primary = |node: &&NodeReport<'_>| node.reply.running && !node.reply.in_recovery;
     let primaries: Vec<&NodeReport<'_>> =
         observed.iter().filter(|node| node.side == side).filter(is_primary).collect();
     match primaries[..] {
+        // A provider fails over behind the endpoint. It detaches a read replica that it promotes.
+        [NodeReport { at, .. }] if at.what.is_remote() && at.what.name != topology.leader(side).what.name => {
+            Err(unverified(format!("read replica {} has been promoted, and has left the {side} cluster", at.what.name)))
+        }
         [primary] => Ok(primary.clone()),
         [] => Err(unverified(format!("the {side} cluster has no reachable primary"))),
         [..] => Err(unverified(format!("the {side} cluster has more than one primary"))),
@@ -44,10 +48,10 @@ pub fn primary(
     timeline: u32,
     observed: &[NodeReport<'_>],
 ) -> Result<Primary, Diagnostic> {
-    let NodeReport { at, reply, .. } = only_primary(side, observed)?;
+    let NodeReport { at, reply, .. } = only_primary(topology, side, observed)?;
     let (name, former) = (&at.what.name, &topology.leader(side).what.name);
-    // Neither a clone nor pg_rewind preserves the slots that a server has created itself.
-    let has_own_slots = reply.slots.iter().any(|slot| !slot.synced);
+    // Neither a clone nor pg_rewind preserves the slots that a server has created itself. A provider may.
+    let has_own_slots = !at.what.is_remote() && reply.slots.iter().any(|slot| !slot.synced);
     if name == former && (reply.timeline == timeline || has_own_slots) {
         return Ok(Primary { node: name.clone(), timeline: reply.timeline, fork: None });
     }

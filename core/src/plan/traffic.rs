@@ -138,11 +138,11 @@ impl TrafficTopology {
         }
     }
 
-    /// The standbys of a cluster, with their agents.
+    /// The standbys of a cluster that a validation may read, with their agents.
     pub fn standbys(&self, side: Side) -> Vec<Leader> {
         let standbys =
             self.nodes.iter().filter(|(of, at)| *of == side && at.what.name != self.leader(side).what.name);
-        standbys.map(|(_, at)| Leader { node: Some(at.what.clone()), agent: at.agent.clone() }).collect()
+        standbys.filter(|(_, at)| !at.what.is_remote()).map(|(_, at)| Leader { node: Some(at.what.clone()), agent: at.agent.clone() }).collect()
     }
 
     /// Whether each switchover exchanges the ports of the primaries.

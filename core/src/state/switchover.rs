@@ -307,11 +307,15 @@ pub(super) fn finish(
     takeover: super::Takeover,
 ) -> Result<Reply, Rejection> {
     super::same_host::check_finish(operation, takeover).map_err(|why| rejected(operation, why))?;
-    if operation.plan.traffic_topology().is_none() {
+    let Some(topology) = operation.plan.traffic_topology() else {
         return Err(wrong_state(
             operation,
             "its plan was created by an older pgleap that did not support finish",
         ));
+    };
+    if decommission && topology.leader(operation.traffic.writer.other()).what.is_remote() {
+        let error = Diagnostic::new(Code::WrongOperationState, "pgleap cannot stop a remote node");
+        return Err(rejected(operation, error.with_hint("Omit --decommission, and delete the instance at its provider.")));
     }
     if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) {
         end(operation, entry, Some((None, &[])));

@@ -1,7 +1,9 @@
 //! Facts about a running server: its state, settings, slots, transactions and standbys.
 
+mod capabilities;
 mod database;
 mod refusals;
+pub mod remote;
 mod writes;
 
 use futures::StreamExt;
@@ -72,9 +74,14 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
     facts.databases = database::list(session, with_sizes).await?;
-    let is_superuser =
-        !query(session, "SELECT WHERE current_setting('is_superuser')::boolean").await?.is_empty();
-    let mut neighbors = if is_superuser { neighbors::of_server(session).await? } else { Default::default() };
+    if session.is_remote() {
+        remote::leave_out_provider(session, &mut facts).await?;
+    }
+    // A remote node's login that lacks this is reported by its probes.
+    let monitors = if session.is_remote() { "pg_has_role('pg_read_all_settings', 'USAGE')" } else { "current_setting('is_superuser')::boolean" };
+    let sees_all =
+        !query(session, &format!("SELECT WHERE {monitors}")).await?.is_empty();
+    let mut neighbors = if sees_all { neighbors::of_server(session).await? } else { Default::default() };
     if !request.without_contents && !facts.in_recovery {
         let inspections = facts.databases.into_iter().map(|item| with_contents(node, item, request));
         let servers: Vec<_>;
@@ -139,7 +146,7 @@ async fn basics(session: &Session) -> Result<ServerFacts> {
 const BASICS: &str = "\
 SELECT current_setting('server_version_num')::int AS version, pg_is_in_recovery() AS in_recovery,
        (SELECT system_identifier FROM pg_control_system()) AS system_identifier,
-       coalesce((SELECT received_tli FROM pg_stat_wal_receiver),
+       coalesce((SELECT received_tli FROM pg_stat_wal_receiver WHERE pg_is_in_recovery()),
                 (SELECT timeline_id FROM pg_control_checkpoint())) AS timeline,
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
        (SELECT count(*) FROM pg_stat_replication
@@ -187,7 +194,7 @@ fn client(row: &Row) -> SessionFacts {
 
 const UPSTREAM: &str = "\
 SELECT coalesce(sender_host, ''), coalesce(sender_port, 0) FROM pg_catalog.pg_stat_wal_receiver
-WHERE status = 'streaming'";
+WHERE pg_is_in_recovery() AND status = 'streaming'";
 
 const SLOTS: &str = "\
 SELECT slot_name::text, slot_type, coalesce(database::text, ''), active, coalesce(plugin::text, '')

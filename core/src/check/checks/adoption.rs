@@ -1,12 +1,13 @@
 //! An existing server in a seed directory is a standby of this cluster.
 
-use super::{Check, Method, Problem, Verdict, View, seed_key};
+use super::{Check, Method, Need, Problem, Verdict, View, seed_key};
 use crate::check::NewView;
 use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "adoption",
     methods: Method::PHYSICAL,
+    needs: &[Need::Agents],
     verifies: "A seed directory that is not empty contains a physical standby of the old cluster.",
     why: "pgleap uses an existing seed directory only if it contains a physical standby of the old cluster.",
     hint: "Specify an empty directory, move its contents away, or make it a streaming standby of the old cluster.",

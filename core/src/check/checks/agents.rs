@@ -1,10 +1,11 @@
 //! Every host's agent is reachable.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "agents",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "The agent of every host is reachable.",
     why: "Agents do all the work on their hosts. Without the agent, nothing on a host can be checked or changed.",
     hint: "Start pgleap-agent on the host, and allow the coordinator to connect to the agent's address.",

@@ -1,10 +1,11 @@
 //! No existing standby uses the name of a new node.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "application-names",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "No existing standby uses the name of a new node as its application_name.",
     why: "A new standby uses its node name as application_name. Two standbys with the same name cannot be distinguished in pg_stat_replication.",
     hint: "Rename the new node, or change the application_name of the existing standby.",

@@ -8,11 +8,12 @@ use std::collections::HashMap;
 use pgleap_proto::Code;
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Method, Problem, Verdict, View, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "archiving",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The new cluster does not write to the WAL archive of the old cluster.",
     why: "After pg_upgrade, the new primary writes WAL on timeline 1, with file names that the old archive may already contain. After a move, it uses the timeline that the old cluster would use after a failover. If two clusters share an archive, neither can be restored from it.",
     hint: "Give the new cluster its own archive (another prefix or stanza), and take a base backup there.",

@@ -1,11 +1,12 @@
 //! No table has column options that the new binaries do not recognize.
 
 use super::super::releases::{knows_column_options, release};
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Need, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "attribute-options",
     methods: Method::RESTORING,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "No column has options that the new binaries do not recognize.",
     why: "pg_upgrade restores column options verbatim, and fails midway on one that the new binaries do not recognize.",
     hint: "Install a minor release of the new version from November 2026 or later.",

@@ -2,11 +2,12 @@
 
 use pgleap_proto::agent::NodeFacts;
 
-use super::{Check, Method, Problem, Verdict, View, few, installations};
+use super::{Check, Method, Need, Problem, Verdict, View, few, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "binaries",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The PostgreSQL binaries and rsync are installed on the hosts that need them.",
     why: "A missing binary would stop the upgrade midway.",
     hint: "Install the missing package, or correct bin_dir or old_bin_dir in the fleet file.",

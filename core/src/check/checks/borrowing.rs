@@ -2,13 +2,14 @@
 
 use pgleap_common::units::count;
 
-use super::{Check, Method, Problem, Verdict, View, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, setting};
 use crate::check::NewView;
 use crate::fleet::stages;
 
 pub(super) const CHECK: Check = Check {
     name: "borrowing",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "The members to borrow are standbys, their agents control their Patroni, and neither commits nor slots would wait for them.",
     why: "A borrowed member leaves the old cluster, and the new cluster gets its other standbys only after the switchover.",
     hint: "Review the stages with \"pgleap plan\", and take a backup first. To avoid a stage without a standby, borrow two of four members.",

@@ -1,10 +1,11 @@
 //! Connections between hosts check the server's certificate if it has one.
 
-use super::{Check, Method, Problem, Verdict, View, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "certificates",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "Replication connections verify the server's certificate if TLS is enabled.",
     why: "All replicated data crosses the network. Without certificate verification, a man in the middle can read it.",
     hint: "Add sslrootcert to the replication login in the fleet file.",

@@ -1,10 +1,11 @@
 //! Data checksums agree on all nodes.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "checksums",
     methods: Method::ALL,
+    needs: &[Need::AgentsToPass, Need::OldHosts],
     verifies: "All nodes have the same data checksum setting. It also reports if checksums are disabled.",
     why: "pg_upgrade requires the same checksum setting on both clusters. The new cluster inherits the setting of the node it is cloned from.",
     hint: "If a node differs, stop it and run pg_checksums, or clone it again. If checksums are disabled everywhere, no action is required; enable_checksums in the fleet file enables them on the new cluster.",

@@ -2,12 +2,13 @@
 
 use pgleap_proto::agent::{DatabaseFacts, NodeFacts};
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 use crate::check::facts::NewView;
 
 pub(super) const CHECK: Check = Check {
     name: "collations",
     methods: Method::PHYSICAL,
+    needs: &[Need::AgentsToPass],
     verifies: "The old and new hosts have the same glibc and ICU versions.",
     why: "Indexes are copied unchanged. With another glibc or ICU version, text sorts differently, so indexes on text can miss rows or accept duplicates.",
     hint: "Allow time for step refresh_collations to rebuild the affected indexes. Review range partitions on text and CHECK constraints that compare text.",

@@ -6,6 +6,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "column-types",
     methods: &[Method::Upgrade],
+    needs: &[],
     verifies: "No column has a data type that pg_upgrade rejects.",
     why: "pg_upgrade rejects columns whose stored values are unreadable or have another meaning in the new version.",
     hint: "Change the type of these columns to text, or drop them.",

@@ -1,10 +1,11 @@
 //! pgleap's sessions fit into `max_connections`. `docs/throughput.md` lists them.
 
-use super::{Check, Method, Problem, Verdict, View, databases, number};
+use super::{Check, Method, Need, Problem, Verdict, View, databases, number};
 
 pub(super) const CHECK: Check = Check {
     name: "connections",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "max_connections leaves room for pgleap's sessions.",
     why: "pgleap has sessions in every database, and more of them during a switchover. Clients could be refused.",
     hint: "Increase max_connections, on the standbys first, which requires a restart. Or make the connection pools smaller.",

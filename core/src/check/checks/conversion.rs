@@ -1,10 +1,11 @@
 //! The data suits the encoding and locale of a logical copy, in both directions.
 
-use super::{Check, Method, Problem, Verdict, View, databases, few};
+use super::{Check, Method, Need, Problem, Verdict, View, databases, few};
 
 pub(super) const CHECK: Check = Check {
     name: "conversion",
     methods: &[Method::Copy],
+    needs: &[Need::Agents],
     verifies: "Values, names, unique keys and partitions are valid in the new encoding and locale.",
     why: "A copy writes every row again. One that is invalid would stop it after hours, or stop reverse replication after the switchover.",
     hint: "Correct them on the old cluster, or choose another encoding or locale.",

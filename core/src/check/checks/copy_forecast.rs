@@ -1,11 +1,12 @@
 //! The WAL that a logical copy retains. The check "forecast" names the time.
 
-use super::{Check, Method, Problem, Verdict, View, bytes, number};
+use super::{Check, Method, Need, Problem, Verdict, View, bytes, number};
 use crate::check::estimate::LogicalCopy;
 
 pub(super) const CHECK: Check = Check {
     name: "copy-forecast",
     methods: &[Method::Copy],
+    needs: &[Need::Agents],
     verifies: "The old primary can retain the WAL of the longest wave of a logical copy.",
     why: "Replication pauses during each wave. If the slots then lose their WAL, the copy has to start again.",
     hint: "Free disk space, raise max_slot_wal_keep_size, max_rate or jobs, or lower wave_time.",

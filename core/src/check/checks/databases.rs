@@ -8,6 +8,7 @@ use super::{Check, Method, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "databases",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Every database accepts connections and can be upgraded and replicated.",
     why: "pg_upgrade upgrades all databases or none, and every database that clients can write to must be replicated.",
     hint: "Allow connections to the database, or rename, create or drop it, as the finding says.",
@@ -68,7 +69,8 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
-    for name in ["template1", "postgres"] {
+    // Those of a remote server may belong to its provider.
+    for name in ["template1", "postgres"].into_iter().filter(|_| !view.cluster.old.is_remote()) {
         if !server.databases.iter().any(|db| db.name == name) {
             problems.push(Problem::error(
                 format!("cluster {}", view.cluster.name),

@@ -3,12 +3,13 @@
 use pgleap_proto::agent::ServerFacts;
 use pgleap_proto::node::Node;
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 use crate::neighbors::{self, Report};
 
 pub(super) const CHECK: Check = Check {
     name: "dependents",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "No other standby and no foreign server points to the old cluster.",
     why: "A foreign server that points to the old primary fails from the switchover on. A standby receives no changes after the finish.",
     hint: "Plan to point them to the new cluster, as each finding says.",

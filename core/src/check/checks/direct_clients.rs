@@ -1,11 +1,12 @@
 //! Clients that a switchover cannot redirect, because they use no declared pooler.
 
-use super::{Check, Method, Problem, Verdict, View, few};
+use super::{Check, Method, Need, Problem, Verdict, View, few};
 use crate::check::direct_clients::direct_clients;
 
 pub(super) const CHECK: Check = Check {
     name: "direct-clients",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "All clients connect through a declared pooler.",
     why: "A switchover redirects only the clients of declared poolers. All others are locked out of the old primary and must find the new one by other means.",
     hint: "Declare the poolers or hooks in the fleet file, or redirect these clients yourself and use --accept direct-clients.",

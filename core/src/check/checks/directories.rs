@@ -2,12 +2,13 @@
 
 use pgleap_proto::agent::{DirectoryFacts, NodeFacts};
 
-use super::{Check, Fills, Method, Problem, Verdict, View, new_directories, seed_key};
+use super::{Check, Fills, Method, Need, Problem, Verdict, View, new_directories, seed_key};
 use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "directories",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The directories of the new nodes are empty or absent, writable, and below the agent's roots.",
     why: "pgleap never overwrites files that it did not create, and an agent modifies only directories below its roots.",
     hint: "Specify an empty directory, correct its owner, or add its parent to \"roots\" in agent.toml.",

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Check, Method, Problem, Verdict, View, bytes, number};
+use super::{Check, Method, Need, Problem, Verdict, View, bytes, number};
 
 pub(super) const CHECK: Check = Check {
     name: "disk-space",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The new hosts have enough disk space and inodes for a copy of the cluster.",
     why: "A seed is a full copy of the old cluster. A full disk would stop it, and other servers on that file system.",
     hint: "Free disk space, use a larger file system, or lower cluster.options.disk_margin_percent.",

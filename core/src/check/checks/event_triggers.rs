@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "event-triggers",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No event trigger is ENABLE ALWAYS or ENABLE REPLICA, or fires at login.",
     why: "Until the operation ends, event triggers do not fire with session_replication_role = replica, so that they ignore pgleap's statements. Login triggers also fire on the read-only subscriber.",
     hint: "If they must see all DDL, run none with session_replication_role = replica during the operation.",

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use pgleap_common::extensions::{Decision, Outdated, Scripts};
 use pgleap_proto::agent::{BinariesFacts, DatabaseFacts, ExtensionContent};
 
-use super::{Check, Method, Problem, Verdict, View, few, installations};
+use super::{Check, Method, Need, Problem, Verdict, View, few, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "extensions",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "Every installed extension is available for both major versions on every new host, and can be updated.",
     why: "The standby needs the libraries of all extensions, and pg_upgrade fails if the new binaries lack one.",
     hint: "Install the extension's packages on the new hosts, or update or drop the extension on the old cluster.",

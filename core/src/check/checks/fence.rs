@@ -1,10 +1,11 @@
 //! The old primary can be fenced, and so can the new one, which inherits its pg_hba.conf.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "fence",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "The old primary's pg_hba.conf can be converted into a fence.",
     why: "The subscriber is fenced with a restricted version of its pg_hba.conf.",
     hint: "Correct the reported line of pg_hba.conf on every old node.",

@@ -1,10 +1,11 @@
 //! Seed and new data directory of a node are on one file system.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "file-systems",
     methods: &[Method::Upgrade],
+    needs: &[Need::Agents],
     verifies: "The seed_dir and data_dir of each new node are on the same file system.",
     why: "pg_upgrade --link creates hard links between the two data directories, and hard links cannot cross file systems.",
     hint: "Put both directories on the same file system.",

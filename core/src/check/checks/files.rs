@@ -6,13 +6,14 @@ use std::path::Path;
 
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Method, Problem, Verdict, View, few, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, few, setting};
 use crate::check::facts::Facts;
 use crate::fleet::ClusterSpec;
 
 pub(super) const CHECK: Check = Check {
     name: "files",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "Every new host has the TLS, configuration and text search files that are located outside the data directory.",
     why: "A server does not start without its certificate, and queries fail if a text search dictionary file is missing. A base backup copies only the data directory.",
     hint: "Copy the files to the new hosts, and make them readable for the PostgreSQL user.",
@@ -26,8 +27,8 @@ const TLS: [&str; 6] =
 /// For each new host that has responded, the files outside the data directory that the old primary's settings
 /// name.
 pub fn needed(cluster: &ClusterSpec, facts: &Facts) -> BTreeMap<String, Vec<String>> {
-    // A Patroni that makes the nodes has settings of its own.
-    if cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty()) {
+    // A Patroni that makes the nodes has settings of its own, and a provider's files are not copied.
+    if cluster.old.is_remote() || cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty()) {
         return BTreeMap::new();
     }
     let view = View::new(cluster, facts);

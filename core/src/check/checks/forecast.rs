@@ -4,12 +4,13 @@ use pgleap_common::slot::RELEASE_XID_AGE;
 use pgleap_common::units::seconds;
 use pgleap_proto::agent::{NodeFacts, ServerFacts, WriteRate};
 
-use super::{Check, Method, Problem, Verdict, View, bytes, number};
+use super::{Check, Method, Need, Problem, Verdict, View, bytes, number};
 use crate::check::estimate::{Estimate, busiest_rows, is_cloned};
 
 pub(super) const CHECK: Check = Check {
     name: "forecast",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "At the present write rate, disk space and transaction IDs last until the operation is ready for switchover.",
     why: "Slots retain WAL and hold back vacuum until replication catches up. If they are lost before, the upgrade must start over.",
     hint: "Start at a quieter time, or run \"pgleap rehearse\" to measure the times.",

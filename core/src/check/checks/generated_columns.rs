@@ -7,6 +7,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "generated-columns",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No replica identity includes a generated column, if the new version is 18 or later.",
     why: "Since PostgreSQL 18, a replica identity cannot include a generated column. With reverse replication, UPDATE and DELETE on such a table would fail after the switchover.",
     hint: "Add a primary key without generated columns, or use REPLICA IDENTITY USING INDEX with such an index.",

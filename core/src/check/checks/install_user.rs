@@ -1,10 +1,11 @@
 //! The agents' superuser is the one that initdb created.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "install-user",
     methods: Method::RESTORING,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "The superuser in the fleet file is the bootstrap superuser (OID 10).",
     why: "pg_upgrade must run as the role with OID 10, and that role must be the same on both clusters.",
     hint: "Set cluster.old.superuser to the name of the role with OID 10.",

@@ -7,6 +7,7 @@ use super::{Check, Method, Problem, Verdict, View, counted_in_databases, few, in
 pub(super) const CHECK: Check = Check {
     name: "key-ranges",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No sequence has used half of its range, or of that of a column that gets its values.",
     why: "Inserts fail when a key overflows. Widening it rewrites the table, which blocks no writes on the new cluster.",
     hint: "Widen them on the new cluster before the switchover, with \"pgleap ddl run CLUSTER --database DB --file FILE\"; see docs/maintenance.md.",

@@ -7,6 +7,7 @@ use pgleap_proto::agent::DatabaseFacts;
 pub(super) const CHECK: Check = Check {
     name: "large-objects",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The large objects can be copied.",
     why: "Logical replication does not replicate large objects. pgleap copies up to 100,000 objects and 1 GB in each database.",
     hint: "Prevent applications from writing large objects until the switchover, or move the data to bytea columns.",

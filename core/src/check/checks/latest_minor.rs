@@ -1,11 +1,12 @@
 //! Both clusters run the latest minor releases that this version of pgleap knows.
 
 use super::super::releases::{newest, shown};
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "latest-minor",
     methods: Method::ALL,
+    needs: &[Need::AgentsToPass],
     verifies: "Both clusters run recent minor releases.",
     why: "Older minor releases have bugs that lose changes: a checkpoint can invalidate slots (fixed in February 2026), and parallel apply can skip transactions after a worker fails (fixed in 16.12, 17.8 and 18.2).",
     hint: "Update to the latest minor release before the upgrade, if possible. Use minor releases of the same date for both clusters.",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Check, Method, Problem, Verdict, View, few, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, few, setting};
 use crate::check::OldView;
 use crate::check::owners::{PREFIX, Thing, tag};
 use crate::names::slot_of_node;
@@ -10,6 +10,7 @@ use crate::names::slot_of_node;
 pub(super) const CHECK: Check = Check {
     name: "leftovers",
     methods: Method::ALL,
+    needs: &[Need::AgentsToPass],
     verifies: "The old cluster has no slots, publications, subscriptions or event triggers of an earlier operation.",
     why: "An abandoned slot retains WAL until the disk is full, and a name conflict stops the upgrade midway.",
     hint: "Run the statements that the finding shows. If the objects belong to an operation in progress, wait until it has ended.",

@@ -7,6 +7,7 @@ use super::{Check, Method, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "locale",
     methods: &[Method::Upgrade],
+    needs: &[],
     verifies: "The new version supports the encoding and locale provider of every database.",
     why: "pg_upgrade requires the same encoding, locale provider and locale for template0 on both clusters, so initdb of the new version must support them.",
     hint: "Choose a version that supports them, or dump the database and restore it with another encoding.",

@@ -1,10 +1,11 @@
 //! No transaction is so old that creating slots would wait for it.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "long-transactions",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "No transaction on the old primary is older than cluster.options.long_transaction.",
     why: "A logical slot becomes consistent only after all transactions that were open at its creation have ended.",
     hint: "Wait for the transaction to end, or terminate its session with pg_terminate_backend().",

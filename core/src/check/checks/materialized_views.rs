@@ -6,6 +6,7 @@ use crate::fleet::DdlSpec;
 pub(super) const CHECK: Check = Check {
     name: "materialized-views",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Refreshes of materialized views are replicated.",
     why: "REFRESH MATERIALIZED VIEW is replicated only if \"ddl\" in the fleet file is \"carry\". Otherwise, the views keep the contents they had when the slots were created.",
     hint: "Refresh the views on the new cluster before it serves reads, or set ddl = \"carry\".",

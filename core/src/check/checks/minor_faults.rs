@@ -12,6 +12,7 @@ use super::{Check, Method, Problem, Verdict, View, databases, few};
 pub(super) const CHECK: Check = Check {
     name: "minor-faults",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The minor releases have no known bugs that affect this upgrade method.",
     why: "Logical decoding relies on code of the old version that the cluster may never have used, and a physical copy inherits corrupted indexes.",
     hint: "Update to a minor release with the fix, or apply the workaround that the finding shows.",
@@ -116,7 +117,7 @@ fn summaries(view: &View<'_>) -> Vec<Problem> {
         Some(facts?.binaries.as_ref()?.version_num).filter(|version| *version > 0)
     };
     let old = view.old.iter().filter_map(|node| Some(node.server()?.version_num)).min();
-    let new = view.new.iter().filter_map(|node| installed(node.node)).min();
+    let new = view.new.iter().filter_map(|node| installed(node.node).or(node.remote_server().map(|server| server.version_num))).min();
     let is_upgrade = view.cluster.method() == Method::Upgrade;
     let seed = view
         .new

@@ -3,7 +3,7 @@
 use pgleap_common::units::bytes;
 use pgleap_proto::agent::{Complaint, DatabaseFacts, DirectoryFacts, NodeFacts, ServerFacts};
 
-use super::evaluate::{Check, Problem, Verdict, few};
+use super::evaluate::{Check, Need, Problem, Verdict, few};
 use super::facts::{NewView, View, replicated};
 use crate::fleet::Method;
 
@@ -63,6 +63,7 @@ mod prepared_transactions;
 mod reach;
 mod reindex;
 mod release_sets;
+mod remote;
 mod replica_identity;
 mod replica_lag;
 mod replica_triggers;
@@ -99,6 +100,13 @@ pub(super) const WAIVABLE_ERRORS: [&str; 1] = [untested_major::CHECK.name];
 pub static TABLE: &[Check] = &[
     agents::CHECK,
     roles::CHECK,
+    remote::access::CHECK,
+    remote::privileges::CHECK,
+    remote::roles::CHECK,
+    remote::objects::CHECK,
+    remote::target::CHECK,
+    remote::provider_objects::CHECK,
+    remote::limits::CHECK,
     patroni::CHECK,
     patroni_members::CHECK,
     patroni_rules::CHECK,

@@ -8,6 +8,7 @@ use super::{Check, Method, Problem, Verdict, View, databases, few, number};
 pub(super) const CHECK: Check = Check {
     name: "old-major",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The old major version supports everything that an operation uses.",
     why: "PostgreSQL 11 and 12 can be upgraded, but lack some features that make an operation faster or safer.",
     hint: "Read each finding, and decide whether the limit is acceptable.",

@@ -5,11 +5,12 @@ use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::handover::DEBEZIUM_HINT;
 use pgleap_proto::traffic::Consumer;
 
-use super::{Check, Method, Problem, Verdict, View, few};
+use super::{Check, Method, Need, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "other-replication",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "The consumers of other logical slots can keep running.",
     why: "A publication FOR ALL TABLES also publishes pgleap's tables, and a subscriber that lacks them stops. At a switchover, each consumer has to confirm its position and reconnect.",
     hint: "Follow the hint of each finding.",
@@ -26,7 +27,11 @@ fn run(view: &View<'_>) -> Verdict {
         problems.push(Problem::note(
             format!("cluster {}", view.cluster.name),
             format!("logical slots of other tools: {}", few(&names)),
-            "A switchover moves them to the other cluster. Make their consumers confirm their position every second, and point them to the new primary afterwards (docs/neighbors.md).",
+            if view.cluster.old.is_remote() {
+                super::remote::NO_HANDOVER_HINT
+            } else {
+                "A switchover moves them to the other cluster. Make their consumers confirm their position every second, and point them to the new primary afterwards (docs/neighbors.md)."
+            },
         ));
     }
     for consumer in server.neighbors.iter().flat_map(|found| &found.consumers) {

@@ -1,13 +1,14 @@
 //! Patroni runs the old cluster exactly where the fleet file says so, and reports the same about its members
 //! as their servers do.
 
-use super::{Check, Method, Problem, Verdict, View, without_patroni};
+use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 use crate::check::OldView;
 use pgleap_proto::Code;
 
 pub(super) const CHECK: Check = Check {
     name: "patroni",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "The fleet file declares Patroni if it manages the old cluster, and each member's REST API is reachable and belongs to that member.",
     why: "Patroni drops unknown slots and overwrites fences unless pgleap can change its configuration.",
     hint: "Correct [cluster.old.patroni] and \"rest\" in the fleet file, or [[patroni]] in agent.toml. Patroni must be version 3.0 or later.",

@@ -1,10 +1,11 @@
 //! The fleet file lists every member that Patroni could promote.
 
-use super::{Check, Method, Problem, Verdict, View, without_patroni};
+use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-members",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "The fleet file lists every member that Patroni could promote.",
     why: "If Patroni promotes a member without an agent, pgleap can neither fence it nor set up reverse replication to it.",
     hint: "Add the member to the fleet file and run an agent on its host, or tag it nofailover.",

@@ -1,10 +1,11 @@
 //! Reports Patroni's pause mode, synchronous mode and nofailover tags. pgleap changes none of them.
 
-use super::{Check, Method, Problem, Verdict, View, without_patroni};
+use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-mode",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "Patroni is not paused. It also reports synchronous mode and members tagged nofailover.",
     why: "Patroni manages the old cluster throughout the operation, so its behavior after a host failure matters.",
     hint: "Run \"patronictl resume\" if Patroni is paused. Enable synchronous mode on the new cluster too, if you need it there.",

@@ -10,13 +10,14 @@ use std::collections::BTreeMap;
 use pgleap_proto::Code;
 use pgleap_proto::agent::PatroniToCome;
 
-use super::{Check, Method, Problem, Verdict, View, number, patroni_problem};
+use super::{Check, Method, Need, Problem, Verdict, View, number, patroni_problem};
 use crate::check::NewView;
 use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-new",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "Each new node has a suitable Patroni configuration, and its Patroni is not running yet.",
     why: "An error in the new cluster's Patroni configuration would otherwise appear hours later, after the cluster is upgraded.",
     hint: "Correct the member's configuration file as the finding says, and leave Patroni stopped until pgleap starts it.",

@@ -5,12 +5,13 @@
 use pgleap_proto::Code;
 use pgleap_proto::agent::PatroniFacts;
 
-use super::{Check, Method, Problem, Verdict, View, without_patroni};
+use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-rules",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "A fence stays in effect when Patroni rewrites pg_hba.conf.",
     why: "The fence is part of pg_hba.conf. If postgresql.pg_hba is set, Patroni rewrites that file at every reload.",
     hint: "Upgrade pgleap-agent on that host, and keep it running whenever Patroni runs.",

@@ -3,7 +3,7 @@
 //! The agent reads the template and reports the errors in it. This check verifies that there is one standby
 //! cluster, with exactly these nodes.
 
-use super::{Check, Method, Problem, Verdict, View, patroni_problem, seed_key};
+use super::{Check, Method, Need, Problem, Verdict, View, patroni_problem, seed_key};
 use crate::check::NewView;
 use crate::check::owners::Thing;
 use pgleap_proto::Code;
@@ -12,6 +12,7 @@ use pgleap_proto::agent::PatroniSeed;
 pub(super) const CHECK: Check = Check {
     name: "patroni-seed",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "Patroni can create the new nodes from the template, or the existing standby cluster consists of exactly the new nodes.",
     why: "Creating the seed with Patroni can take hours. To adopt an existing standby cluster, pgleap must stop all of its members.",
     hint: "Correct the template, the standby cluster or the fleet file as the finding says.",

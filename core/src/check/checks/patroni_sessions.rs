@@ -1,10 +1,11 @@
 //! Patroni can still connect to its server while it is fenced: over TCP, or over the Unix socket as a superuser.
 
-use super::{Check, Method, Problem, Verdict, View, without_patroni};
+use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 
 pub(super) const CHECK: Check = Check {
     name: "patroni-sessions",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "Patroni can still connect to its server while the node is fenced.",
     why: "If the fence rejects Patroni, it considers its server dead. Older agents allow it to connect only over the Unix socket.",
     hint: "Upgrade pgleap-agent on that host, and make Patroni's role a superuser.",

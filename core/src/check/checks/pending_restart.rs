@@ -1,10 +1,11 @@
 //! No setting waits for a restart.
 
-use super::{Check, Method, Problem, Verdict, View, few};
+use super::{Check, Method, Need, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pending-restart",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "No setting of an old node is pending a restart.",
     why: "New nodes start from the configuration files, so they would run with settings that the old nodes do not use yet.",
     hint: "Restart the node or revert the changes before the upgrade.",

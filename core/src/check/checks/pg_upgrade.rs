@@ -6,6 +6,7 @@ use super::{Check, Method, Problem, Verdict, View, databases, few};
 pub(super) const CHECK: Check = Check {
     name: "pg-upgrade",
     methods: Method::RESTORING,
+    needs: &[],
     verifies: "The databases contain no objects that pg_upgrade rejects between these major versions.",
     why: "pg_upgrade rejects objects that the new version does not support or stores differently.",
     hint: "Change or drop the objects as the finding says.",

@@ -1,10 +1,11 @@
 //! The new primary will accept the logins that the poolers currently use.
 
-use super::{Check, Method, Problem, Verdict, View, few};
+use super::{Check, Method, Need, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pooler-logins",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "The new primary will accept the logins that the poolers currently use.",
     why: "After a switchover, poolers connect to another server, possibly from another address. If that fails, clients get errors when writes have already moved.",
     hint: "Correct pg_hba.conf, the certificate or the pooler's credentials as the finding says.",

@@ -2,11 +2,12 @@
 
 use pgleap_proto::agent::PoolerFacts;
 
-use super::{Check, Method, Problem, Verdict, View, few};
+use super::{Check, Method, Need, Problem, Verdict, View, few};
 
 pub(super) const CHECK: Check = Check {
     name: "poolers",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "pgleap can control the declared poolers and load balancers, and the poolers can reach the new primary.",
     why: "Poolers and load balancers are prepared after the data is copied, which can take hours. Problems that would stop the operation at that point can be fixed in advance.",
     hint: "Correct the configuration of the pooler or load balancer before phase \"route\".",

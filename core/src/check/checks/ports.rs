@@ -1,11 +1,12 @@
 //! Nothing else uses a new node's port or socket.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 use crate::check::owners::Thing;
 
 pub(super) const CHECK: Check = Check {
     name: "ports",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The port and socket of each new node are free.",
     why: "A server does not start if its port is in use, and another server on that port could be mistaken for the node.",
     hint: "Give the node another port in the fleet file, or stop the process that uses it.",

@@ -1,10 +1,11 @@
 //! Preloaded libraries exist for both majors on every new host.
 
-use super::{Check, Method, Problem, Verdict, View, few, installations, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, few, installations, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "preload-libraries",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "All preloaded libraries are installed for both major versions on every new host.",
     why: "A server does not start if a preloaded library is missing.",
     hint: "Install the packages, or remove the libraries from shared_preload_libraries.",

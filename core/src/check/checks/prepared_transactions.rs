@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "prepared-transactions",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The old primary has no prepared transactions.",
     why: "A prepared transaction prevents slots from becoming consistent. One that spans their creation blocks replication until it is rolled back on the new primary.",
     hint: "Run COMMIT PREPARED or ROLLBACK PREPARED.",

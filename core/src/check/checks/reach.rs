@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use pgleap_common::quote::ident;
 use pgleap_proto::agent::ReachFacts;
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "reach",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "The new hosts can connect to the old nodes, and the address of the new primary is reachable.",
     why: "Base backups, streaming replication and subscriptions connect from the new hosts to the old nodes with the replication login.",
     hint: "Check that the replication role exists, and check pg_hba.conf, the password file, sslmode and the firewall.",
@@ -23,14 +24,14 @@ fn run(view: &View<'_>) -> Verdict {
     let mut has_facts = false;
     let leader = view.new.first().map(|node| (node.spec.address.as_str(), u32::from(node.spec.port)));
     for node in &view.new {
-        for reach in node.seed.into_iter().flat_map(|facts| &facts.reach) {
+        for reach in node.seed.into_iter().chain(node.node).flat_map(|facts| &facts.reach) {
             has_facts = true;
             let Some(target) = &reach.target else { continue };
             let subject = format!("from host {} to {}:{}", node.spec.host, target.host, target.port);
             if leader == Some((target.host.as_str(), target.port)) {
                 problems.extend(to_new_leader(subject, reach));
             } else if !missing.contains(&target.user) {
-                problems.extend(to_old_node(subject, reach));
+                problems.extend(if view.cluster.old.is_remote() { to_remote_node(subject, reach) } else { to_old_node(subject, reach) });
             }
         }
     }
@@ -39,7 +40,7 @@ fn run(view: &View<'_>) -> Verdict {
         for reach in old.facts.into_iter().flat_map(|facts| &facts.reach) {
             let Some(target) = &reach.target else { continue };
             let subject = format!("from host {} to {}:{}", old.spec.host, target.host, target.port);
-            problems.extend(to_new_leader(subject, reach));
+            problems.extend(if view.cluster.new.is_remote() { to_remote_node(subject, reach) } else { to_new_leader(subject, reach) });
         }
     }
     has_facts.then_some(problems)
@@ -68,6 +69,19 @@ fn missing_role(view: &View<'_>, role: &str) -> Problem {
     } else {
         Problem::warning(subject, message, hint)
     }
+}
+
+fn to_remote_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
+    let error = [&reach.sql_error, &reach.replication_error].into_iter().find(|error| !error.is_empty())?;
+    let user = &reach.target.as_ref()?.user;
+    Some(Problem::error(
+        subject,
+        format!("could not open a logical replication connection as {user}: {error}"),
+        format!(
+            "Check passfile and sslrootcert on that host, and the provider's firewall. The role needs REPLICATION (on RDS: GRANT rds_replication TO {};).",
+            ident(user)
+        ),
+    ))
 }
 
 fn to_old_node(subject: String, reach: &ReachFacts) -> Option<Problem> {

@@ -1,11 +1,12 @@
 //! The old server's release set is not newer than that of the new binaries.
 
 use super::super::releases::{date, knows_column_options, release, shown};
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "release-sets",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::NewHosts],
     verifies: "The minor release of the new binaries is not older than that of the old server, by release date.",
     why: "Catalogs written by a later minor release may not restore into a new major version that was released earlier. pg_upgrade --check does not detect this.",
     hint: "Install a minor release of the new version from the same date as the old server's, or later.",

@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "replica-identity",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Every table has a primary key or another usable replica identity.",
     why: "As soon as it is published, a table without a usable replica identity rejects UPDATE and DELETE in production.",
     hint: "Add a primary key, or set REPLICA IDENTITY USING INDEX or FULL. \"pgleap check CLUSTER --fix-sql\" prints the statements.",

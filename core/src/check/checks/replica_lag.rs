@@ -1,10 +1,11 @@
 //! The standbys that matter are not far behind, and none stays behind on purpose.
 
-use super::{Check, Method, Problem, Verdict, View, bytes, number};
+use super::{Check, Method, Need, Problem, Verdict, View, bytes, number};
 
 pub(super) const CHECK: Check = Check {
     name: "replica-lag",
     methods: Method::ALL,
+    needs: &[Need::AgentsToPass],
     verifies: "No standby of the old cluster is far behind, paused or delayed.",
     why: "The new nodes receive WAL through the standby they are cloned from, and wait for it when the new primary recovers to the position of the slots.",
     hint: "Let the standby catch up, resume its replay, or set recovery_min_apply_delay to 0.",

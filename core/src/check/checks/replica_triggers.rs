@@ -1,10 +1,11 @@
 //! Triggers that fire when changes are applied.
 
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Need, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "replica-triggers",
     methods: Method::ALL,
+    needs: &[Need::OldHosts],
     verifies: "No trigger is set to ENABLE REPLICA or ENABLE ALWAYS.",
     why: "Such triggers fire when the new cluster applies a change, so the rows they write are duplicated or conflict with the replicated ones.",
     hint: "Use ALTER TABLE ... ENABLE TRIGGER for those that write to replicated tables.",

@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "restrictions",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Dumps and statements on whole databases work as usual during the operation.",
     why: "Until the operation ends, every database has a replication slot, open sessions, and schemas and event triggers of pgleap.",
     hint: "Adapt the jobs that are affected, as docs/neighbors.md describes.",

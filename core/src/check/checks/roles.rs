@@ -1,11 +1,12 @@
 //! Exactly one old node is the primary, and every other one is a healthy physical standby of it.
 
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 use crate::check::OldView;
 
 pub(super) const CHECK: Check = Check {
     name: "roles",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "Exactly one old node is the primary, and all others are its streaming standbys.",
     why: "Publications and slots are created on the primary, and the new cluster must be cloned from a standby of that primary.",
     hint: "Start or repair the node, or correct its entry in the fleet file.",
@@ -20,6 +21,10 @@ fn run(view: &View<'_>) -> Verdict {
     }
     for node in known.iter().filter(|node| node.server().is_none()) {
         let reason = node.facts.map(|facts| facts.connect_error.as_str()).unwrap_or_default();
+        if node.spec.remote.is_some() {
+            problems.push(Problem::error(subject(node), reason, super::remote::CONNECTION_HINT));
+            continue;
+        }
         problems.push(Problem::error(
             subject(node),
             format!(
@@ -34,6 +39,7 @@ fn run(view: &View<'_>) -> Verdict {
         [leader] => problems.extend(
             known.iter().filter(|node| node.spec != leader.spec).flat_map(|node| standby(node, leader, view)),
         ),
+        [] if view.cluster.old.is_remote() && !problems.is_empty() => {}
         [] if known.len() == view.old.len() => problems.push(Problem::error(
             format!("cluster {}", view.cluster.name),
             "all old nodes are in recovery, so there is no primary",
@@ -49,7 +55,7 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
-    for node in &known {
+    for node in known.iter().filter(|node| node.spec.remote.is_none()) {
         let declared = &node.spec.data_dir;
         let actual = node.server().and_then(|server| server.settings.get("data_directory"));
         if let Some(actual) = actual.filter(|actual| *actual != declared) {
@@ -79,6 +85,10 @@ fn standby(node: &OldView<'_>, leader: &OldView<'_>, view: &View<'_>) -> Option<
             ),
             "The node is a standby of another cluster. Remove it from this cluster in the fleet file.",
         ));
+    }
+    // Its provider decides how a read replica gets its data.
+    if node.spec.remote.is_some() {
+        return None;
     }
     if server.upstream_host.is_empty() {
         return Some(Problem::error(

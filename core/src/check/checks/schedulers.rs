@@ -3,11 +3,12 @@
 
 use pgleap_proto::agent::ServerFacts;
 
-use super::{Check, Method, Problem, Verdict, View, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "schedulers",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "No job scheduler inside the server can write to the subscriber.",
     why: "A fence does not block a scheduler that runs inside the server. Jobs must run only on the cluster that accepts writes.",
     hint: "Disable the scheduler as the finding says.",
@@ -25,6 +26,13 @@ fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
     problems.extend(cron(server, &cluster));
     problems.extend(partman(server, &cluster));
+    if view.cluster.old.is_remote() && !problems.is_empty() {
+        problems = vec![Problem::warning(
+            &cluster,
+            "pg_cron or pg_partman_bgw runs jobs, and pgleap cannot stop it on a remote node",
+            "Stop it yourself before each switchover, and let it run only on the cluster that accepts writes.",
+        )];
+    }
     let preloaded = |extension: &str| match extension {
         "pg_partman" => preloads(server, "pg_partman_bgw"),
         extension => preloads(server, extension),

@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "search-path",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Functions in constraints, indexes and generated columns do not depend on search_path.",
     why: "Replicated rows are written and indexes are rebuilt with an empty search_path. A function in a constraint, index or generated column that uses an unqualified name then fails, and replication stops.",
     hint: "Set search_path on the function, or schema-qualify the names in it.",

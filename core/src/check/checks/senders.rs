@@ -7,6 +7,7 @@ use pgleap_common::units::count;
 pub(super) const CHECK: Check = Check {
     name: "senders",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Enough WAL senders are available.",
     why: "Each subscription permanently occupies a WAL sender of the old primary, and a base backup needs two on its source.",
     hint: "Increase max_wal_senders, on the standbys first. This requires a restart.",
@@ -20,6 +21,9 @@ fn run(view: &View<'_>) -> Verdict {
     let (leader, upstream) = (view.leader()?, view.upstream()?);
     let logical = databases(view)?.len() as i64;
     let mut problems = Vec::new();
+    if view.cluster.old.is_remote() {
+        return Some(Vec::from_iter(free(leader, logical + super::remote::TABLE_COPIES)));
+    }
     // Base backup and subscriptions do not run at the same time.
     let same = upstream.spec == leader.spec;
     problems.extend(free(leader, if same { logical.max(SENDERS_PER_BASE_BACKUP) } else { logical }));

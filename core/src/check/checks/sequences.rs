@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, counted_in_databases};
 pub(super) const CHECK: Check = Check {
     name: "sequences",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No database has so many sequences that the switchover takes noticeably longer.",
     why: "Logical replication does not replicate sequences. They are copied one by one while clients wait during the switchover.",
     hint: "Drop unused sequences, or plan for a longer pause.",

@@ -2,11 +2,12 @@
 
 use pgleap_common::units::bytes;
 
-use super::{Check, Method, Problem, Verdict, View, number};
+use super::{Check, Method, Need, Problem, Verdict, View, number};
 
 pub(super) const CHECK: Check = Check {
     name: "shared-hosts",
     methods: Method::ALL,
+    needs: &[Need::Agents, Need::OldHosts],
     verifies: "No host runs a node of each cluster.",
     why: "Nodes on one host share its memory and disks, and fail together.",
     hint: "Make sure that each host has the resources for two servers. Put the new primary beside an old standby.",

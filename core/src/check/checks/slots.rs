@@ -8,6 +8,7 @@ use pgleap_common::units::count;
 pub(super) const CHECK: Check = Check {
     name: "slots",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Enough replication slots are available.",
     why: "Every database needs a logical slot on the old primary, and every new node needs a physical slot on its upstream node.",
     hint: "Increase max_replication_slots, which requires a restart, or drop unused slots.",
@@ -19,6 +20,9 @@ fn run(view: &View<'_>) -> Verdict {
     let logical = databases(view)?.len() as i64;
     let same = upstream.spec == leader.spec;
     let mut problems = Vec::new();
+    if view.cluster.old.is_remote() {
+        return Some(Vec::from_iter(free(leader, super::remote::slots(view)?)));
+    }
     problems.extend(free(leader, logical + i64::from(same)));
     if !same {
         problems.extend(free(upstream, 1));

@@ -1,11 +1,12 @@
 //! The old major's binaries on the new hosts can replay the WAL of the old nodes.
 
 use super::super::releases::{ReplayFault, replay_fault, shown};
-use super::{Check, Method, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "standby-minor",
     methods: Method::PHYSICAL,
+    needs: &[Need::Agents],
     verifies: "The old version's binaries on the new hosts can replay the WAL of the old primary.",
     why: "The new nodes start as standbys of the old ones, often with newer packages. Some minor releases hang or crash when they replay WAL from an older one.",
     hint: "On the new hosts, install a minor release with the fix, or the one that the old primary runs.",

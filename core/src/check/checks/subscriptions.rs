@@ -1,10 +1,11 @@
 //! Subscriptions that the old cluster itself has.
 
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Need, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "subscriptions",
     methods: Method::ALL,
+    needs: &[Need::Monitor],
     verifies: "The old cluster has no subscriptions of its own.",
     why: "A switchover moves each subscription to the other cluster, so its publisher has to accept connections from both.",
     hint: "Allow the new hosts to connect to the publishers, and give them any password files and certificates that the connection strings name.",
@@ -19,7 +20,7 @@ fn run(view: &View<'_>) -> Verdict {
             Problem::warning(
                 subject,
                 format!("the database has its own subscriptions: {}", few(names)),
-                CHECK.hint,
+                if view.cluster.old.is_remote() { super::remote::NO_HANDOVER_HINT } else { CHECK.hint },
             )
         },
     )

@@ -1,10 +1,11 @@
 //! Commits of the old cluster never wait for a new node.
 
-use super::{Check, Method, Problem, Verdict, View, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "synchronous",
     methods: Method::ALL,
+    needs: &[Need::AgentsToPass],
     verifies: "No new node or subscription matches synchronous_standby_names of the old primary.",
     why: "New standbys and subscriptions are stopped during the upgrade. If they counted as synchronous standbys, every commit on the old cluster would wait for them.",
     hint: "List only the old standbys in synchronous_standby_names, by name.",

@@ -9,6 +9,7 @@ use crate::check::estimate::ONE_WORKER_ROWS;
 pub(super) const CHECK: Check = Check {
     name: "throughput",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Replication is likely to keep up with the writes.",
     why: "One worker applies the changes of a database. If it cannot keep up, the operation never becomes ready for switchover.",
     hint: "Run \"pgleap rehearse\" at a busy time to measure the apply rate.",

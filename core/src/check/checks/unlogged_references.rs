@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 pub(super) const CHECK: Check = Check {
     name: "unlogged-references",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No unlogged table has a foreign key to a replicated table.",
     why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. The new cluster then rejects it, and replication stops.",
     hint: "Do not truncate the referenced tables until the upgrade is finished, or drop the foreign key, or make the table logged.",

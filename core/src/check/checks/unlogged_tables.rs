@@ -5,6 +5,7 @@ use super::{Check, Method, Problem, Verdict, View, databases, few, in_databases}
 pub(super) const CHECK: Check = Check {
     name: "unlogged-tables",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The unlogged tables can be copied.",
     why: "Unlogged tables are not written to WAL, so they are not replicated. A switchover copies them if no database has more than 64 MB of them.",
     hint: "Use ALTER TABLE ... SET LOGGED for tables whose rows you need, or refill them after the switchover.",

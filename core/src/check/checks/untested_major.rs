@@ -7,6 +7,7 @@ use super::{Check, Method, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "untested-major",
     methods: Method::ALL,
+    needs: &[],
     verifies: "This release of pgleap is tested with the new major version.",
     why: "pgleap writes to system catalogs, and can corrupt them if their layout or meaning has changed.",
     hint: HINT,

@@ -1,11 +1,12 @@
 //! Servers and binaries have the declared majors, and all new nodes have the same minor.
 
 use super::super::releases::shown;
-use super::{Check, Method, Problem, Verdict, View, installations};
+use super::{Check, Method, Need, Problem, Verdict, View, installations};
 
 pub(super) const CHECK: Check = Check {
     name: "versions",
     methods: Method::ALL,
+    needs: &[Need::Agents],
     verifies: "Servers and binaries have the major versions in the fleet file, and all new hosts have the same minor release.",
     why: "pg_upgrade needs the binaries of both major versions on every new host. A move keeps the major version.",
     hint: "Correct \"version\" or the binary directory in the fleet file, or install the expected version.",

@@ -7,6 +7,7 @@ use super::{Check, Method, Problem, Verdict, View, setting};
 pub(super) const CHECK: Check = Check {
     name: "wal-level",
     methods: Method::ALL,
+    needs: &[],
     verifies: "The old primary's WAL settings allow logical decoding and base backups from a standby.",
     why: "Before PostgreSQL 19, logical slots require wal_level = logical, and changing it requires a restart of the primary.",
     hint: "Set wal_level = logical and restart. Keep full_page_writes on, and allow pgoutput in output_plugin_libraries.",

@@ -6,6 +6,7 @@ use super::{Check, Method, Problem, Verdict, View, number};
 pub(super) const CHECK: Check = Check {
     name: "wal-retention",
     methods: Method::ALL,
+    needs: &[],
     verifies: "No setting invalidates pgleap's slots, and something prevents them from filling the disk.",
     why: "If a slot loses its WAL or is invalidated, the upgrade must start over.",
     hint: "Increase max_slot_wal_keep_size, set idle_replication_slot_timeout to 0, and keep release_free above 0.",

@@ -6,6 +6,7 @@ use super::{Check, Method, Problem, Verdict, View, databases, number};
 pub(super) const CHECK: Check = Check {
     name: "way-back",
     methods: Method::ALL,
+    needs: &[],
     verifies: "Both primaries have enough workers, origins, slots and WAL senders for reverse replication.",
     why: "After the switchover, the old cluster replicates each database from the new one, so that a rollback is possible.",
     hint: "Increase the reported setting on the old nodes. This requires a restart.",
@@ -14,7 +15,8 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let (leader, server) = (view.leader()?, view.leader_server()?);
-    let needed = databases(view)?.len() as i64;
+    // A remote subscriber needs another worker to copy a new table.
+    let needed = databases(view)?.len() as i64 + i64::from(view.cluster.old.is_remote());
     let replicas = view.new.len() as i64 - 1;
     let old = format!("node {} on {}", leader.spec.name, leader.spec.host);
     // The new cluster gets the old one's settings.

@@ -1,0 +1,64 @@
+//! The agents can serve the remote nodes, and those can connect to their publishers.
+
+use pgleap_proto::agent::outbound_facts::Answer;
+use pgleap_proto::side::Side;
+
+use super::super::{Check, Method, Need, Problem, Verdict, View, setting};
+use super::Primary;
+
+pub(in crate::check) const CHECK: Check = Check {
+    name: "remote-access",
+    methods: &[Method::Copy],
+    needs: &[Need::Agents, Need::RemoteOld],
+    verifies: "The agents support remote nodes and have their client programs, and each remote primary can connect to the other primary and to itself.",
+    why: "A subscription connects from the server, not from the agent. A remote subscriber adds tables through a connection to itself.",
+    hint: "Update the agents, install the client programs, or allow the connection in the provider's firewall.",
+    run,
+};
+
+fn run(view: &View<'_>) -> Verdict {
+    let mut problems = Vec::from_iter(view.outdated_agents().map(|host| {
+        Problem::error(format!("host {host}"), "the agent does not support remote nodes", "Update the agent.")
+    }));
+    let Some(primaries) = Primary::all(view) else { return (!problems.is_empty()).then_some(problems) };
+    for primary in primaries {
+        let Primary { side, node, remote, .. } = &primary;
+        if !remote.programs_error.is_empty() {
+            problems.push(Problem::error(
+                format!("{} on host {}", node.bin_dir, node.host),
+                &remote.programs_error,
+                format!("Install the client programs of PostgreSQL {} or later, or correct cluster.{side}.bin_dir.", node.major),
+            ));
+        }
+        let language = setting(primary.server, "lc_messages");
+        if !["", "C", "POSIX", "en"].contains(&language.split(['.', '_']).next().unwrap_or_default()) {
+            let message = format!("lc_messages is \"{language}\", but DDL replication needs English messages");
+            problems.push(Problem::error(primary.subject(), message, "Set lc_messages to C at the provider."));
+        }
+        for outbound in &remote.outbound {
+            let Some(target) = &outbound.target else { continue };
+            let is_itself = (&target.host, target.port) == (&node.address, node.port);
+            let is_replica = view.old.iter().any(|old| {
+                (&old.spec.address, u32::from(old.spec.port)) == (&target.host, target.port)
+                    && old.server().is_some_and(|server| server.in_recovery)
+            });
+            let is_to_come = *side == Side::Old && !is_itself && !view.cluster.new.is_remote();
+            let subject = format!("from node {} to {}:{}", node.name, target.host, target.port);
+            match outbound.answer() {
+                _ if is_replica => continue,
+                Answer::Server => {}
+                Answer::Refused if is_to_come => {}
+                Answer::Refused | Answer::Unspecified => problems.push(Problem::error(
+                    &subject,
+                    format!("a subscription could not connect: {}", outbound.error),
+                    "Allow the server to open this connection (on RDS: in the security groups of both ends), and to resolve the name.",
+                )),
+            }
+            if !outbound.password_error.is_empty() {
+                let hint = format!("Correct that file on host {}, whose agent creates the subscriptions.", node.host);
+                problems.push(Problem::error(subject, &outbound.password_error, hint));
+            }
+        }
+    }
+    Some(problems)
+}
