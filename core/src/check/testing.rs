@@ -75,7 +75,7 @@ pub fn of(cluster: ClusterSpec) -> Case {
                 host: Some(host_facts),
                 nodes,
                 poolers,
-                balancers: Vec::new(),
+                knows_remote_nodes: true,
                 ..Default::default()
             },
         );
@@ -84,7 +84,10 @@ pub fn of(cluster: ClusterSpec) -> Case {
 }
 
 fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
-    let node = query.node.as_ref().unwrap();
+    let Some(node) = &query.node else { return NodeFacts::default() };
+    if node.is_remote() {
+        return remote_primary(cluster, node, query);
+    }
     let directory = |path: &str| DirectoryFacts {
         path: path.into(),
         exists: !query.expect_absent,
@@ -124,6 +127,29 @@ fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
         connect_error: if query.expect_absent { "no such file".into() } else { String::new() },
         server: (!query.expect_absent).then(|| server(cluster, node)),
         reach: query.reach.iter().map(reach).collect(),
+        ..NodeFacts::default()
+    }
+}
+
+/// The first cluster of a fleet file, with healthy facts.
+pub fn of_file(text: &str) -> Case {
+    of(crate::fleet::parse(text, "fleet.toml").unwrap().clusters.remove(0))
+}
+
+fn remote_primary(cluster: &ClusterSpec, node: &Node, query: &NodeQuery) -> NodeFacts {
+    let server = ServerFacts { in_recovery: false, ..server(cluster, node) };
+    let copy = |one: &DatabaseFacts| pgleap_proto::traffic::CopyFacts { database: one.name.clone(), ..Default::default() };
+    NodeFacts {
+        name: node.name.clone(),
+        running: true,
+        copy: server.databases.iter().map(copy).collect(),
+        server: Some(server),
+        reach: query.reach.iter().map(|to| ReachFacts { target: Some(to.clone()), ..Default::default() }).collect(),
+        remote: Some(pgleap_proto::agent::RemoteFacts {
+            extensions: binaries(node).extensions_available,
+            start_time: node.name.clone(),
+            ..Default::default()
+        }),
         ..NodeFacts::default()
     }
 }

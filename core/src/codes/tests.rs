@@ -141,7 +141,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 27] = [
+const INFORMATIONAL_CHECKS: [&str; 29] = [
     "apply-privileges",
     "archiving",
     "certificates",
@@ -161,7 +161,9 @@ const INFORMATIONAL_CHECKS: [&str; 27] = [
     "old-major",
     "other-replication",
     "pooler-logins",
+    "provider-objects",
     "reindex",
+    "remote-limits",
     "replica-triggers",
     "restrictions",
     "sequences",

@@ -3,6 +3,7 @@
 mod faults;
 mod forms;
 mod reference;
+mod remote;
 
 use super::samples::{LEDGER, TRAFFIC};
 use super::*;

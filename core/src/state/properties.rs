@@ -19,6 +19,7 @@ mod examples;
 mod failovers;
 mod format_5;
 mod play;
+mod remote;
 mod same_host;
 mod tries;
 

@@ -1,5 +1,7 @@
 //! The documents generated from the step table.
 
+use pgleap_proto::node::Capability;
+
 use super::*;
 use crate::plan::table::{After, At, Each, rows};
 
@@ -13,9 +15,11 @@ fn the_documentation_is_the_table() {
          [`parallel_clones`](fleet-file.md#clusteroptions) decides the order and sources of their seeds.\n\
          `cancel` undoes every started step in reverse order. An empty *undo* means that there is nothing to undo.\n\
          `finish` undoes only the steps that are needed while both clusters exist. A *move* and a [*copy*](copy.md)\n\
-         skip some steps; a step that depends on a skipped one inherits its dependencies.\n\n\
+         skip some steps; a step that depends on a skipped one inherits its dependencies. A [remote node](managed.md) skips\n\
+         those that need its *host*, and `check` probes the other needs. `pgleap plan` shows what its steps do instead.\n\n\
          The [runbook](runbook.md#a-step-failed) lists the errors of each step and the checks that detect them in advance.\n",
     );
+    let need = |need: &Capability| need.as_str_name().trim_start_matches("CAPABILITY_").to_lowercase().replace('_', " ");
     let mut phase = None;
     for row in rows() {
         if phase != Some(row.phase) {
@@ -25,8 +29,8 @@ fn the_documentation_is_the_table() {
                 names => format!("These checks run again before the phase starts: {}.\n\n", names.join(", ")),
             };
             text.push_str(&format!(
-                "\n## {}\n\n{again}| step | for | runs on | action | depends on | may wait for | undo | undone by `finish` | methods |\n\
-                 | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
+                "\n## {}\n\n{again}| step | for | runs on | action | depends on | may wait for | undo | undone by `finish` | methods | needs |\n\
+                 | --- | --- | --- | --- | --- | --- | --- | --- | --- | --- |\n",
                 row.phase
             ));
         }
@@ -100,13 +104,14 @@ fn the_documentation_is_the_table() {
             })
             .collect();
         text.push_str(&format!(
-            "| `{}` | {each} | {at} | {} | {} | {} | {} | {finish} | {} |\n",
+            "| `{}` | {each} | {at} | {} | {} | {} | {} | {finish} | {} | {} |\n",
             row.name,
             expand(row.title),
             follows.join(", "),
             row.waits_for.map(expand).unwrap_or_default(),
             row.undo.unwrap_or_default(),
             format!("{:?}", row.methods).trim_matches(['[', ']']).to_lowercase(),
+            Vec::from_iter(row.needs.iter().map(need)).join(", "),
         ));
     }
     text.push_str(

@@ -7,6 +7,7 @@ mod documentation;
 mod durability;
 mod moves;
 mod plans;
+mod remote;
 mod seeds;
 
 use std::collections::BTreeSet;

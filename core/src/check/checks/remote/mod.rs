@@ -14,6 +14,8 @@ pub(super) mod privileges;
 pub(super) mod provider_objects;
 pub(super) mod roles;
 pub(super) mod target;
+#[cfg(test)]
+mod tests;
 
 pub(super) const CONNECTION_HINT: &str =
     "Check the node's connection string, the files that it names on the agent's host, and the provider's firewall.";
