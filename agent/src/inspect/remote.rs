@@ -41,12 +41,6 @@ async fn fill(config: &AgentConfig, node: &Node, query: &NodeQuery, found: &mut 
             Ok(()) => found.reach = join_all(query.reach.iter().map(|to| reach::facts(node, to, true))).await,
             Err(error) => remote.programs_error = error.to_string(),
         }
-        if query.expect_absent {
-            let has_data = |database: &&pgleap_proto::agent::DatabaseFacts| {
-                database.tables > 0 || !database.is_template && database.name != "postgres"
-            };
-            remote.contents = server.databases.iter().filter(has_data).map(|one| format!("database {}", one.name)).collect();
-        }
         found.missing_logins = facts::missing_roles(&session, &query.fence_logins).await?;
         if let Err(error) = Box::pin(fence::prepare(config, node, NO_OPERATION, &query.fence_logins)).await {
             found.fence_refused = error.to_string();

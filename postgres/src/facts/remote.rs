@@ -117,6 +117,11 @@ pub async fn read(node: &Node, session: &Session, query: &NodeQuery, server: &Se
             facts.denied.extend(capabilities::denied_origins(&session, &database.name).await?);
         }
         facts.provider_extensions.extend(names(&session, PROVIDER_EXTENSIONS).await?);
+        if query.expect_absent {
+            let rows = super::query(&session, &format!("{RELATIONS} AND NOT is_member ORDER BY 1 LIMIT 100")).await?;
+            let relations = rows.iter().map(|row| row.get::<_, &str>(0));
+            facts.contents.extend(relations.map(|name| format!("{name} in database \"{}\"", database.name)));
+        }
         facts.obstacles.extend(obstacles(&session, &database.name).await?);
     }
     facts.provider_extensions.sort();

@@ -5,7 +5,7 @@ use super::{Check, Method, Need, Problem, Verdict, View};
 pub(super) const CHECK: Check = Check {
     name: "tablespaces",
     methods: Method::ALL,
-    needs: &[Need::AgentsToPass, Need::NewHosts],
+    needs: &[Need::AgentsToPass, Need::OldHosts],
     verifies: "Every tablespace has a usable location on each new host.",
     why: "A base backup writes each tablespace to its mapped directory, or else to the same path as on the old node.",
     hint: "Correct \"tablespaces\" of the new node in the fleet file. Move tablespaces out of the data directory.",
@@ -18,7 +18,7 @@ fn run(view: &View<'_>) -> Verdict {
     for tablespace in &server.tablespaces {
         let location = &tablespace.location;
         let subject = format!("tablespace {} at {location}", tablespace.name);
-        if leader.spec.remote.is_none() && location.starts_with(&format!("{}/", leader.spec.data_dir)) {
+        if location.starts_with(&format!("{}/", leader.spec.data_dir)) {
             problems.push(Problem::error(
                 subject,
                 "the tablespace is inside the data directory, so a base backup would copy it twice and pg_upgrade would warn",
@@ -32,7 +32,7 @@ fn run(view: &View<'_>) -> Verdict {
             if mapped {
                 continue;
             }
-            let shared = view.old.iter().any(|old| old.spec.host == node.spec.host && old.spec.remote.is_none())
+            let shared = view.old.iter().any(|old| old.spec.host == node.spec.host)
                 || view.new.iter().any(|other| other.spec != node.spec && other.spec.host == node.spec.host);
             let hint = format!(
                 "Add tablespaces = [{{ from = \"{location}\", to = ... }}] to node {}.",

@@ -2,6 +2,8 @@
 
 
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::super::{Check, Method, Need, Problem, Verdict, View};
 
 
@@ -15,12 +17,90 @@ pub(in crate::check) const CHECK: Check = Check {
     run,
 };
 
+/// The clusters that a limit concerns.
+#[derive(Clone, Copy)]
+enum When {
+    Always,
+    ReadReplicas,
+    Before16,
+    NewHosts,
+}
+
 /// The subject, what is weaker, and what to do about it.
-const LIMITS: &[(&str, &str, &str)] = &[(
-    "replication password",
-    "the subscriptions of a remote node contain the replication password, and do not verify the publisher's certificate",
-    "Use a private network, and change the password after the operation.",
-)];
+const LIMITS: &[(&str, When, &str, &str)] = &[
+    (
+        "fence",
+        When::Always,
+        "the fence revokes CONNECT, also from the master user and monitoring; pgleap's logins and superusers can still write, and only the agent can lift it",
+        "Keep applications out of the provider's administrator role, and keep the agent running.",
+    ),
+    (
+        "fence",
+        When::ReadReplicas,
+        "a cluster with read replicas is fenced by triggers instead, which do not stop nextval(), large objects, changes of roles or replica mode",
+        "Make sure that readers do none of these, or omit the read replicas from the fleet file.",
+    ),
+    (
+        "DDL",
+        When::Always,
+        "DDL that needs a superuser is refused at the statement, as is DDL by pgleap's login; some other statements copy their table again, and each cluster refreshes materialized views by itself",
+        "Try your migrations in a rehearsal. docs/ddl-reference.md lists the statements.",
+    ),
+    (
+        "pgleap's login",
+        When::Before16,
+        "before PostgreSQL 16, a role with CREATEROLE can join the login, and apply workers run the expressions of indexes and constraints as the login",
+        "Unless you trust these roles and the owners of tables, restrict them until the operation ends.",
+    ),
+    (
+        "replication password",
+        When::Always,
+        "the subscriptions of a remote node contain the replication password, and do not verify the publisher's certificate",
+        "Use a private network, and change the password after the operation.",
+    ),
+    (
+        "roles",
+        When::Always,
+        "a password that changes on a remote primary is not replicated, nor are attributes and settings that the login may not set",
+        "Change such passwords in role_passwords too, or on both clusters.",
+    ),
+    (
+        "schema",
+        When::Always,
+        "types and tables get new OIDs, tablespaces are not copied, and transaction IDs can go backwards",
+        "Restart the clients that cache OIDs at the switchover.",
+    ),
+    (
+        "configuration",
+        When::Always,
+        "a switchover compares neither parameters nor authentication rules, and cannot test the poolers' logins on a remote node",
+        "Compare them yourself, and log in as each application after a rehearsed switchover.",
+    ),
+    (
+        "configuration",
+        When::NewHosts,
+        "the new cluster starts with a self-signed certificate, and admits every role by password over TLS",
+        "Replace the certificate and pg_hba.conf, under Patroni in its configuration.",
+    ),
+    (
+        "failover",
+        When::Always,
+        "after a failover behind an endpoint, all tables are compared; a lost slot blocks the switchover, and a restored snapshot of the subscriber can consume the slots",
+        "Avoid failovers during the operation, and restore snapshots only where they cannot reach the publisher.",
+    ),
+    (
+        "other tools",
+        When::Always,
+        "logical slots, subscriptions and job schedulers do not move with the writes, and large objects are read completely in the pause",
+        "Move them yourself at the switchover.",
+    ),
+    (
+        "features",
+        When::Always,
+        "a remote node has no streams, prefetching, prewarming, \"ddl run\" or \"retry --carry\", and only its provider's log says why an apply worker fails",
+        "Make sure that you can read that log.",
+    ),
+];
 
 fn run(view: &View<'_>) -> Verdict {
     let summary = Problem::warning(
@@ -28,6 +108,13 @@ fn run(view: &View<'_>) -> Verdict {
         "some guarantees are weaker on remote nodes, which are tested only against a simulated provider",
         "Read the notes of this check and docs/managed.md, and run \"pgleap rehearse\" first.",
     );
-    let notes = LIMITS.iter().map(|&(subject, message, hint)| Problem::note(subject, message, hint));
-    Some(std::iter::once(summary).chain(notes).collect())
+    let (old, new) = (&view.cluster.old, &view.cluster.new);
+    let limits = LIMITS.iter().filter(|(_, when, ..)| match when {
+        When::Always => true,
+        When::ReadReplicas => old.nodes.len() > 1 || new.is_remote() && new.nodes.len() > 1,
+        When::Before16 => !PgVersion(old.version).has(Feature::ApplyAsOwner),
+        When::NewHosts => !new.is_remote(),
+    });
+    let notes = limits.map(|&(subject, _, message, hint)| Problem::note(subject, message, hint));
+    Some([summary].into_iter().chain(notes).collect())
 }
