@@ -22,7 +22,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let descriptors = protox::compile(&files, ["proto"])?;
     // Plans without these fields stay as earlier releases store them.
-    let omitted: [(&str, &[&str]); 4] = [
+    let omitted: [(&str, &[&str]); 5] = [
+        ("crate::is_zero", &["CreateMarker.remote_major"]),
         (
             "Option::is_none",
             &[
@@ -34,6 +35,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "Validate.max_snapshot_ms",
                 "Analyze.stage",
                 "Rehearse.copy",
+                "Rehearse.remote_source",
                 "Rehearse.primary",
                 "LogicalCopy.schema_source",
                 "LogicalCopy.schema_standby",

@@ -89,5 +89,4 @@ mod tests {
             assert_eq!(parse(malformed), None, "{malformed}");
         }
     }
-
 }

@@ -230,7 +230,10 @@ pub fn list(after: &Operation) -> Vec<String> {
     let directory = |node: &Node| {
         let Node { data_dir, wal_dir, name, host, .. } = node;
         if node.is_remote() {
-            return format!("the databases, roles and other objects that pgleap has created on node {name} at {}", node.address);
+            return format!(
+                "the databases, roles and other objects that pgleap has created on node {name} at {}",
+                node.address
+            );
         }
         let wal = if wal_dir.is_empty() {
             "the target of a pg_wal link".to_owned()

@@ -194,6 +194,12 @@ impl<'a> Database<'a> {
             databases: vec![database.to_owned()],
             inherited: false,
             is_cloned: false,
+            remote_major: cluster
+                .old_leader
+                .iter()
+                .flat_map(|old| &old.node)
+                .find(|old| old.is_remote())
+                .map_or(0, |old| old.major),
             ddl: DdlPolicy::Carry.into(),
             logins: vec![cluster.old_login.clone(), cluster.new_login.clone()],
             manual_resync: self.request.manual_resync,

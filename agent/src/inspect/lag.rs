@@ -63,10 +63,13 @@ async fn slots(session: &sql::Session) -> Result<Vec<SlotPosition>> {
 async fn origins(session: &sql::Session, node: &Node) -> Result<Vec<OriginPosition>> {
     let rows = session
         .query(
-            &*pgleap_postgres::subscriptions::readable(session, "SELECT s.subname::text, d.datname::text, o.remote_lsn::text AS remote, s.subenabled \
+            &*pgleap_postgres::subscriptions::readable(
+                session,
+                "SELECT s.subname::text, d.datname::text, o.remote_lsn::text AS remote, s.subenabled \
              FROM pg_subscription s JOIN pg_catalog.pg_database d ON d.oid = s.subdbid \
              LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
-             WHERE starts_with(s.subname::text, $1) ORDER BY 2"),
+             WHERE starts_with(s.subname::text, $1) ORDER BY 2",
+            ),
             &[&PREFIX],
         )
         .await

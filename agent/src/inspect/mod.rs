@@ -231,7 +231,8 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         }
     }
     if binaries.missing.is_empty() {
-        facts.reach = join_all(query.reach.iter().map(|target| reach::facts(node, target, query.reaches_remote))).await;
+        facts.reach =
+            join_all(query.reach.iter().map(|target| reach::facts(node, target, query.reaches_remote))).await;
     }
     facts.binaries = Some(binaries);
     if let Some(patroni) = &node.patroni {

@@ -19,8 +19,9 @@ pub(super) async fn facts(node: &Node, target: &Conninfo, is_remote: bool) -> Re
         try_statement(node, target, sender, "IDENTIFY_SYSTEM")
     );
     let without_password = Conninfo { passfile: "/nonexistent".to_owned(), ..target.clone() };
-    let passwordless =
-        !is_remote && sql.is_none() && try_statement(node, &without_password, client, "SELECT 1").await.is_none();
+    let passwordless = !is_remote
+        && sql.is_none()
+        && try_statement(node, &without_password, client, "SELECT 1").await.is_none();
     let text = |error: &Option<StepError>| error.as_ref().map(ToString::to_string).unwrap_or_default();
     let replication_error = text(&replication);
     let lowercase = replication_error.to_lowercase();

@@ -29,7 +29,8 @@ async fn fill(config: &AgentConfig, node: &Node, query: &NodeQuery, found: &mut 
     if query.for_switchover {
         // The proof needs pg_switch_wal().
         let failure = archiver::failure(&session, false).await;
-        server.archive_failure = failure.unwrap_or_else(|error| Some(error.message.clone())).unwrap_or_default();
+        server.archive_failure =
+            failure.unwrap_or_else(|error| Some(error.message.clone())).unwrap_or_default();
     }
     if query.probe && !server.in_recovery {
         let (remote, copy) = tokio::join!(
@@ -55,7 +56,12 @@ async fn check_programs(node: &Node) -> Result<()> {
     for name in ["psql", "pg_dump", "pg_restore"] {
         // "psql (PostgreSQL) 15.4"
         let printed = client_program(node, name).arg("--version").run().await?.stdout;
-        if printed.split_whitespace().nth(2).and_then(PgVersion::parse).is_none_or(|found| found.0 < node.major) {
+        if printed
+            .split_whitespace()
+            .nth(2)
+            .and_then(PgVersion::parse)
+            .is_none_or(|found| found.0 < node.major)
+        {
             return Err(StepError::unspecified(format!("{} is older than the server", printed.trim())));
         }
     }

@@ -61,6 +61,7 @@ impl Agent for AgentService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             identity: Some(identity),
             remembers,
+            knows_remote_nodes: true,
             operations,
         }))
     }

@@ -62,6 +62,7 @@ async fn read(pair: &Pair, server: &Cluster, state: State, objects: &[ObjectName
         objects: objects.to_vec(),
         salt: "salt".into(),
         with_details: true,
+        logins: Vec::new(),
     };
     let recent = std::sync::Arc::default();
     let replies = definitions::answer(&pair.place.config.state_dir, &recent, request).await.unwrap();

@@ -228,6 +228,7 @@ fn create_marker_in(node: &Node, inherited: bool, databases: &[&str]) -> Kind {
         reverse_tag: format!("{TAG}_r"),
         logins: vec!["follower".into()],
         manual_resync: true,
+        remote_major: 0,
     })
 }
 

@@ -49,6 +49,7 @@ pub fn rehearse(world: &World, node: &Node, upstream: &Node) -> Kind {
         libraries: String::new(),
         copy: None,
         primary: None,
+        remote_source: None,
     })
 }
 

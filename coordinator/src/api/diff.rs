@@ -140,6 +140,7 @@ impl Api {
             databases,
             salt: uuid::Uuid::new_v4().to_string(),
             with_details: true,
+            logins: topology.uncompared_roles(),
             ..DefinitionsRequest::default()
         };
         let states = self.read(&sources, &request, old_major).await?;

@@ -176,7 +176,9 @@ fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
     let stopped = operation.traffic.finish.as_ref().is_some_and(|order| order.decommission);
     let retired = operation.traffic.writer.other();
     if operation.plan.traffic_topology().is_some_and(|topology| topology.leader(retired).what.is_remote()) {
-        format!("the {side} servers ({nodes}) are still running: take a final snapshot, and delete them at the provider")
+        format!(
+            "the {side} servers ({nodes}) are still running: take a final snapshot, and delete them at the provider"
+        )
     } else if operation.plan.borrows()
         || operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.remove_old)
     {

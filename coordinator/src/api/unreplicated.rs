@@ -108,12 +108,16 @@ pub(super) fn blockers(
     // Nothing is handed over to or from a remote node.
     let has_remote = topology.cluster.has_remote();
     let staying = source.neighbors.clone().filter(|_| has_remote).unwrap_or_default();
-    let by_hand = |error: Diagnostic| error.with_hint("Create them on the other cluster yourself, or drop them.");
-    let slots = staying.consumers.iter().map(|one| format!("slot \"{}\" in database \"{}\"", one.slot, one.database));
+    let by_hand =
+        |error: Diagnostic| error.with_hint("Create them on the other cluster yourself, or drop them.");
+    let slots =
+        staying.consumers.iter().map(|one| format!("slot \"{}\" in database \"{}\"", one.slot, one.database));
     let message = "logical slots cannot be moved to or from a remote node";
-    let down = if has_remote { to_blocker(message, Some(CONSUMERS), slots.collect(), &by_hand) } else { down };
+    let down =
+        if has_remote { to_blocker(message, Some(CONSUMERS), slots.collect(), &by_hand) } else { down };
     let incoming = staying.subscriptions.iter();
-    let incoming = incoming.map(|one| format!("subscription \"{}\" in database \"{}\"", one.name, one.database));
+    let incoming =
+        incoming.map(|one| format!("subscription \"{}\" in database \"{}\"", one.name, one.database));
     let message = "subscriptions cannot be moved to or from a remote node";
     let incoming = to_blocker(message, Some(SUBSCRIPTIONS), incoming.collect(), &by_hand);
 

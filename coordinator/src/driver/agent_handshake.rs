@@ -88,7 +88,9 @@ impl Handshake<'_> {
                 ));
             };
             if !knows_remote_nodes && meets_remote_nodes(&self.raft.latest().state, host) {
-                return Err(format!("pgleap-agent {version} does not support remote nodes and must be updated"));
+                return Err(format!(
+                    "pgleap-agent {version} does not support remote nodes and must be updated"
+                ));
             }
             let meant = Meant::from(&seen);
             let same = |known: &AgentIdentity| remembers && Meant::from(known) == meant;

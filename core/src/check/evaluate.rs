@@ -158,7 +158,9 @@ impl Problem {
     /// Only its provider can change the settings of a remote cluster.
     fn with_parameters_of(mut self, cluster: &ClusterSpec) -> Problem {
         if cluster.old.is_remote() && !self.settings.is_empty() {
-            self.hint = Vec::from_iter(self.settings.drain().map(|(name, value)| parameter_hint(&name, &value))).join(" ");
+            self.hint =
+                Vec::from_iter(self.settings.drain().map(|(name, value)| parameter_hint(&name, &value)))
+                    .join(" ");
         }
         self
     }
@@ -174,8 +176,11 @@ impl Problem {
 
 /// How to change a setting of a remote node that needs a restart. A number is the minimum.
 pub(super) fn parameter_hint(name: &str, value: &str) -> String {
-    let (least, on_rds) = if name == "wal_level" { ("", "rds.logical_replication = 1 ") } else { ("at least ", "") };
-    format!("Set {name} to {least}{value} at the provider (on RDS: {on_rds}in the parameter group), and restart the instance.")
+    let (least, on_rds) =
+        if name == "wal_level" { ("", "rds.logical_replication = 1 ") } else { ("at least ", "") };
+    format!(
+        "Set {name} to {least}{value} at the provider (on RDS: {on_rds}in the parameter group), and restart the instance."
+    )
 }
 
 /// Name of the one finding that lists the checks which could not run.
@@ -211,7 +216,9 @@ fn evaluate<'t>(
                 findings.push(finding(check.name, check.why, fine));
             }
             Some(problems) => {
-                let protected = problems.into_iter().map(|problem| problem.protecting(owners).with_parameters_of(cluster));
+                let protected = problems
+                    .into_iter()
+                    .map(|problem| problem.protecting(owners).with_parameters_of(cluster));
                 findings.extend(protected.map(|problem| finding(check.name, check.why, problem)));
             }
         }

@@ -13,6 +13,7 @@ pub fn rehearsal(cluster: &ClusterSpec, facts: &Facts) -> Option<(String, Rehear
     let databases = server.databases.iter();
     let (primary, upstream) = (view.leader()?.spec, view.upstream()?.spec);
     let rehearse = Rehearse {
+        remote_source: Some(cluster.old_node(view.leader()?.spec)).filter(|node| node.is_remote()),
         copy: cluster.copy.clone(),
         node: Some(cluster.new_node(node)),
         seed: Some(cluster.seed(node)),

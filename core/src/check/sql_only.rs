@@ -40,19 +40,23 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
         ..Facts::default()
     };
 
-    let needs = |name: &str, need: Need| TABLE.iter().any(|check| check.name == name && check.needs.contains(&need));
+    let needs =
+        |name: &str, need: Need| TABLE.iter().any(|check| check.name == name && check.needs.contains(&need));
     let all = TABLE.iter().filter(|check| check.applies_to(&cluster)).map(|check| check.name);
     let can_run = |name: &&str| !needs(name, Need::Agents) && (is_superuser || !needs(name, Need::Monitor));
-    let mut findings = run_some(&cluster, &facts, &Owners::default(), &Vec::from_iter(all.clone().filter(can_run)));
+    let mut findings =
+        run_some(&cluster, &facts, &Owners::default(), &Vec::from_iter(all.clone().filter(can_run)));
     findings.retain(|found| {
         found.check != NOT_CHECKED
-            && !(found.severity() == Severity::Ok && (!is_complete || needs(&found.check, Need::AgentsToPass)))
+            && !(found.severity() == Severity::Ok
+                && (!is_complete || needs(&found.check, Need::AgentsToPass)))
     });
     for found in &mut findings {
         found.cure =
             found.cure.replace(&format!("pgleap check {host} "), &format!("pgleap check URI --to {to} "));
     }
-    let unseen = all.filter(|name| needs(name, Need::AgentsToPass) || findings.iter().all(|found| found.check != *name));
+    let unseen = all
+        .filter(|name| needs(name, Need::AgentsToPass) || findings.iter().all(|found| found.check != *name));
     let (privileged, mut of_hosts): (Vec<&str>, Vec<&str>) = unseen.partition(|name| {
         let needs_hosts = needs(name, Need::Agents) || needs(name, Need::AgentsToPass);
         (needs(name, Need::Monitor) || !is_complete && !needs_hosts) && !is_superuser

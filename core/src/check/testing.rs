@@ -138,13 +138,20 @@ pub fn of_file(text: &str) -> Case {
 
 fn remote_primary(cluster: &ClusterSpec, node: &Node, query: &NodeQuery) -> NodeFacts {
     let server = ServerFacts { in_recovery: false, ..server(cluster, node) };
-    let copy = |one: &DatabaseFacts| pgleap_proto::traffic::CopyFacts { database: one.name.clone(), ..Default::default() };
+    let copy = |one: &DatabaseFacts| pgleap_proto::traffic::CopyFacts {
+        database: one.name.clone(),
+        ..Default::default()
+    };
     NodeFacts {
         name: node.name.clone(),
         running: true,
         copy: server.databases.iter().map(copy).collect(),
         server: Some(server),
-        reach: query.reach.iter().map(|to| ReachFacts { target: Some(to.clone()), ..Default::default() }).collect(),
+        reach: query
+            .reach
+            .iter()
+            .map(|to| ReachFacts { target: Some(to.clone()), ..Default::default() })
+            .collect(),
         remote: Some(pgleap_proto::agent::RemoteFacts {
             extensions: binaries(node).extensions_available,
             start_time: node.name.clone(),

@@ -20,7 +20,10 @@ impl ClusterSpec {
             config_file: node.config_file.clone(),
             wal_dir: String::new(),
             swaps_port: self.swaps_ports(),
-            remote: node.remote.as_ref().map(|login| remote(login, &self.old.role_passwords, self.old.nodes.len())),
+            remote: node
+                .remote
+                .as_ref()
+                .map(|login| remote(login, &self.old.role_passwords, self.old.nodes.len())),
             tablespaces: Vec::new(),
             environment: self.old.environment.clone().into_iter().collect(),
             patroni: self
@@ -119,7 +122,13 @@ impl ClusterSpec {
 
 fn remote(login: &LoginSpec, role_passwords: &str, nodes: usize) -> Box<Remote> {
     let LoginSpec { passfile, sslmode, sslrootcert, .. } = login.clone();
-    Box::new(Remote { passfile, sslmode, sslrootcert, role_passwords: role_passwords.to_owned(), serves_reads: nodes > 1 })
+    Box::new(Remote {
+        passfile,
+        sslmode,
+        sslrootcert,
+        role_passwords: role_passwords.to_owned(),
+        serves_reads: nodes > 1,
+    })
 }
 
 fn conninfo(login: &LoginSpec, address: &str, port: u16) -> Conninfo {

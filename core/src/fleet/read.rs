@@ -112,7 +112,8 @@ fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
     let replication = section.section(
         "replication",
-        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role.").filter(|_| !is_remote),
+        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role.")
+            .filter(|_| !is_remote),
     );
     let replication = login(replication);
     let rehearsal = login(section.section("rehearsal", None));
@@ -127,7 +128,17 @@ fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
     let replication = replication.or(own.clone()).unwrap_or_default();
     let rehearsal = rehearsal.or(own).unwrap_or_else(|| replication.clone());
     section.finish();
-    OldSpec { version, bin_dir, superuser, replication, rehearsal, environment, patroni, nodes, role_passwords }
+    OldSpec {
+        version,
+        bin_dir,
+        superuser,
+        replication,
+        rehearsal,
+        environment,
+        patroni,
+        nodes,
+        role_passwords,
+    }
 }
 
 fn patroni(mut section: Section<'_, '_>, new: bool) -> Option<PatroniSpec> {
@@ -238,7 +249,9 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
     let own = nodes.iter().find_map(|node| node.remote.clone());
     let replication = replication.or(own).unwrap_or_else(|| match old.is_remote() {
         // The provider's CA has not signed the certificates of the new hosts.
-        true => LoginSpec { sslmode: "require".to_owned(), sslrootcert: String::new(), ..old.replication.clone() },
+        true => {
+            LoginSpec { sslmode: "require".to_owned(), sslrootcert: String::new(), ..old.replication.clone() }
+        }
         false => old.replication.clone(),
     });
     section.finish();

@@ -18,8 +18,18 @@ pub(super) const LOCAL_NEW_KEYS: &[&str] =
     &["superuser", "patroni", "synchronous_standbys", "swap_ports", "enable_checksums", "archive"];
 pub(super) const LOCAL_COPY_KEYS: &[&str] = &["wal_segment_size", "max_rate", "range_size"];
 const LOCAL_NODE_KEYS: &[&str] = &[
-    "address", "port", "socket_dir", "data_dir", "seed_dir", "wal_dir", "config_file", "seed_config_file", "rest",
-    "tablespaces", "borrow", "replace",
+    "address",
+    "port",
+    "socket_dir",
+    "data_dir",
+    "seed_dir",
+    "wal_dir",
+    "config_file",
+    "seed_config_file",
+    "rest",
+    "tablespaces",
+    "borrow",
+    "replace",
 ];
 
 impl OldSpec {
@@ -83,13 +93,16 @@ fn parse(text: &str) -> Result<Connection, (String, String)> {
     let optional = |name: &str| values.get(name).filter(|value| !value.is_empty()).cloned();
     let required = |name: &str| optional(name).ok_or_else(|| fault(&format!("specifies no {name}"), example));
     let path = |name: &str| {
-        Some(required(name)?)
-            .filter(|path| path.starts_with('/'))
-            .ok_or_else(|| fault(&format!("{name} is not an absolute path"), "Name a file on the agent's host."))
+        Some(required(name)?).filter(|path| path.starts_with('/')).ok_or_else(|| {
+            fault(&format!("{name} is not an absolute path"), "Name a file on the agent's host.")
+        })
     };
     let address = required("host")?;
     if !address.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:%".contains(c)) {
-        return Err(fault("the host is not one IP address or DNS name", "Give each server a node of its own."));
+        return Err(fault(
+            "the host is not one IP address or DNS name",
+            "Give each server a node of its own.",
+        ));
     }
     let port = optional("port").map_or(Some(5432), |port| port.parse::<u16>().ok().filter(|port| *port > 0));
     let port = port.ok_or_else(|| fault("the port is invalid", "Use a number from 1 to 65535."))?;
@@ -100,7 +113,11 @@ fn parse(text: &str) -> Result<Connection, (String, String)> {
             "Omit sslmode, or use verify-full or verify-ca.",
         ));
     }
-    let login =
-        LoginSpec { user: required("user")?, passfile: path("passfile")?, sslmode, sslrootcert: path("sslrootcert")? };
+    let login = LoginSpec {
+        user: required("user")?,
+        passfile: path("passfile")?,
+        sslmode,
+        sslrootcert: path("sslrootcert")?,
+    };
     Ok(Connection { address, port, login })
 }

@@ -26,14 +26,21 @@ fn unverified(message: String) -> Diagnostic {
 }
 
 /// The only node of a cluster that runs as a primary.
-pub fn only_primary<'a>(topology: &TrafficTopology, side: Side, observed: &[NodeReport<'a>]) -> Result<NodeReport<'a>, Diagnostic> {
+pub fn only_primary<'a>(
+    topology: &TrafficTopology,
+    side: Side,
+    observed: &[NodeReport<'a>],
+) -> Result<NodeReport<'a>, Diagnostic> {
     let is_primary = |node: &&NodeReport<'_>| node.reply.running && !node.reply.in_recovery;
     let primaries: Vec<&NodeReport<'_>> =
         observed.iter().filter(|node| node.side == side).filter(is_primary).collect();
     match primaries[..] {
         // A provider fails over behind the endpoint. It detaches a read replica that it promotes.
         [NodeReport { at, .. }] if at.what.is_remote() && at.what.name != topology.leader(side).what.name => {
-            Err(unverified(format!("read replica {} has been promoted, and has left the {side} cluster", at.what.name)))
+            Err(unverified(format!(
+                "read replica {} has been promoted, and has left the {side} cluster",
+                at.what.name
+            )))
         }
         [primary] => Ok(primary.clone()),
         [] => Err(unverified(format!("the {side} cluster has no reachable primary"))),

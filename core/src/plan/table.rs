@@ -136,12 +136,15 @@ impl Row {
 
     /// Whether it would run on a remote node.
     pub(super) fn is_remote(&self, cluster: &ClusterSpec) -> bool {
-        self.side().is_some_and(|side| if side == Side::Old { cluster.old.is_remote() } else { cluster.new.is_remote() })
+        self.side().is_some_and(|side| {
+            if side == Side::Old { cluster.old.is_remote() } else { cluster.new.is_remote() }
+        })
     }
 
     /// Whether the cluster's method and kind of nodes allow the step.
     pub fn applies_to(&self, cluster: &ClusterSpec) -> bool {
-        self.methods.contains(&cluster.method()) && !(self.is_remote(cluster) && self.needs.contains(&Capability::Host))
+        self.methods.contains(&cluster.method())
+            && !(self.is_remote(cluster) && self.needs.contains(&Capability::Host))
     }
 
     /// Whether several nodes have steps of this name, so that ids need the node's name.

@@ -142,7 +142,17 @@ impl TrafficTopology {
     pub fn standbys(&self, side: Side) -> Vec<Leader> {
         let standbys =
             self.nodes.iter().filter(|(of, at)| *of == side && at.what.name != self.leader(side).what.name);
-        standbys.filter(|(_, at)| !at.what.is_remote()).map(|(_, at)| Leader { node: Some(at.what.clone()), agent: at.agent.clone() }).collect()
+        standbys
+            .filter(|(_, at)| !at.what.is_remote())
+            .map(|(_, at)| Leader { node: Some(at.what.clone()), agent: at.agent.clone() })
+            .collect()
+    }
+
+    /// pgleap's logins if a cluster is remote. They have other attributes on each cluster.
+    pub fn uncompared_roles(&self) -> Vec<String> {
+        let Cluster { old_login, new_login, .. } = &self.cluster;
+        let all = [&self.old.what.superuser, &self.new.what.superuser, old_login, new_login];
+        all.into_iter().filter(|_| self.cluster.has_remote()).cloned().collect()
     }
 
     /// Whether each switchover exchanges the ports of the primaries.

@@ -65,7 +65,11 @@ async fn attempt(session: &Session, body: &str) -> Result<Option<DbError>> {
 }
 
 fn denial(capability: Capability, database: &str, error: &DbError) -> DeniedCapability {
-    DeniedCapability { capability: capability.into(), database: database.to_owned(), error: error.message().to_owned() }
+    DeniedCapability {
+        capability: capability.into(),
+        database: database.to_owned(),
+        error: error.message().to_owned(),
+    }
 }
 
 /// All capabilities that the login lacks in this database of a primary.
@@ -90,9 +94,12 @@ pub(super) async fn denied_origins(session: &Session, database: &str) -> Result<
 /// and a refusal that names the role is the answer of a PostgreSQL server.
 pub(super) async fn outbound(session: &Session, target: &Conninfo) -> Result<OutboundFacts> {
     let (host, port) = (conninfo_value(&target.host), target.port);
-    let source = literal(&format!("host={host} port={port} user={NAME} password=none dbname=postgres sslmode=require"));
+    let source = literal(&format!(
+        "host={host} port={port} user={NAME} password=none dbname=postgres sslmode=require"
+    ));
     let options = "enabled = false, create_slot = false, slot_name = NONE";
-    let create = format!("CREATE SUBSCRIPTION pgleap_reach CONNECTION {source} PUBLICATION p WITH ({options})");
+    let create =
+        format!("CREATE SUBSCRIPTION pgleap_reach CONNECTION {source} PUBLICATION p WITH ({options})");
     let error = attempt(session, &create).await?.map(|error| error.message().to_owned());
     let answer = match &error {
         Some(error) if error.contains("Connection refused") => Answer::Refused,

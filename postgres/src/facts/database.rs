@@ -109,6 +109,10 @@ const ROW_SECURITY_LOGINS: &str =
 /// Adds what `check` needs to know before an operation.
 async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
     facts.extensions = extensions(session).await?;
+    if session.is_remote() {
+        let left_out = names(session, super::remote::PROVIDER_EXTENSIONS).await?;
+        facts.extensions.retain(|extension| !left_out.contains(&extension.name));
+    }
     (facts.no_replica_identity, facts.cures) = with_fixes(session, NO_REPLICA_IDENTITY).await?;
     facts.unlogged_references = names(session, UNLOGGED_REFERENCES).await?;
     facts.forced_row_security = names(session, FORCED_ROW_SECURITY).await?;

@@ -78,9 +78,12 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
         remote::leave_out_provider(session, &mut facts).await?;
     }
     // A remote node's login that lacks this is reported by its probes.
-    let monitors = if session.is_remote() { "pg_has_role('pg_read_all_settings', 'USAGE')" } else { "current_setting('is_superuser')::boolean" };
-    let sees_all =
-        !query(session, &format!("SELECT WHERE {monitors}")).await?.is_empty();
+    let monitors = if session.is_remote() {
+        "pg_has_role('pg_read_all_settings', 'USAGE')"
+    } else {
+        "current_setting('is_superuser')::boolean"
+    };
+    let sees_all = !query(session, &format!("SELECT WHERE {monitors}")).await?.is_empty();
     let mut neighbors = if sees_all { neighbors::of_server(session).await? } else { Default::default() };
     if !request.without_contents && !facts.in_recovery {
         let inspections = facts.databases.into_iter().map(|item| with_contents(node, item, request));

@@ -11,13 +11,15 @@ use crate::remote::role_passwords;
 use crate::sql::{self, Session};
 use crate::{is_pgleaps_role, is_providers_database, is_providers_extension, is_providers_role};
 
-const PROVIDER_ROLES: &str = concat!("SELECT rolname::text FROM pg_roles WHERE ", is_providers_role!(), " ORDER BY 1");
+const PROVIDER_ROLES: &str =
+    concat!("SELECT rolname::text FROM pg_roles WHERE ", is_providers_role!(), " ORDER BY 1");
 const PROVIDER_DATABASES: &str = concat!(
     "SELECT datname::text FROM pg_database WHERE datname <> 'template0' AND ",
     is_providers_database!(),
     " ORDER BY 1"
 );
-pub(super) const PROVIDER_EXTENSIONS: &str = concat!("SELECT extname::text FROM pg_extension WHERE ", is_providers_extension!());
+pub(super) const PROVIDER_EXTENSIONS: &str =
+    concat!("SELECT extname::text FROM pg_extension WHERE ", is_providers_extension!());
 
 const ROLES: &str = concat!(
     "SELECT rolname::text, rolcanlogin FROM pg_roles WHERE rolname !~ '^pg_' AND NOT ",
@@ -72,25 +74,36 @@ const RELATIONS: &str = concat!(
 const USER_MAPPINGS: &str = "SELECT DISTINCT srvname::text FROM pg_user_mappings ORDER BY 1";
 
 async fn obstacles(session: &Session, database: &str) -> Result<Vec<RemoteObstacle>> {
-    let queries = OBSTACLES.map(|(kind, condition)| (kind, format!("{RELATIONS} AND {condition} ORDER BY 1 LIMIT 1000")));
+    let queries = OBSTACLES
+        .map(|(kind, condition)| (kind, format!("{RELATIONS} AND {condition} ORDER BY 1 LIMIT 1000")));
     let mut found = Vec::new();
     for (kind, sql) in queries.into_iter().chain([(Kind::UserMappings, USER_MAPPINGS.to_owned())]) {
         let names: Vec<String> = super::query(session, &sql).await?.iter().map(|row| row.get(0)).collect();
-        found.extend((!names.is_empty()).then(|| RemoteObstacle { kind: kind.into(), database: database.to_owned(), names }));
+        found.extend((!names.is_empty()).then(|| RemoteObstacle {
+            kind: kind.into(),
+            database: database.to_owned(),
+            names,
+        }));
     }
     Ok(found)
 }
 
 /// Removes the provider's databases and sessions.
 pub(super) async fn leave_out_provider(session: &Session, facts: &mut ServerFacts) -> Result<()> {
-    let (databases, roles) = (names(session, PROVIDER_DATABASES).await?, names(session, PROVIDER_ROLES).await?);
+    let (databases, roles) =
+        (names(session, PROVIDER_DATABASES).await?, names(session, PROVIDER_ROLES).await?);
     facts.databases.retain(|database| !databases.contains(&database.name));
     facts.sessions.retain(|client| !roles.contains(&client.user));
     Ok(())
 }
 
 /// Probes a primary.
-pub async fn read(node: &Node, session: &Session, query: &NodeQuery, server: &ServerFacts) -> Result<RemoteFacts> {
+pub async fn read(
+    node: &Node,
+    session: &Session,
+    query: &NodeQuery,
+    server: &ServerFacts,
+) -> Result<RemoteFacts> {
     let roles = super::query(session, ROLES).await?;
     let mut facts = RemoteFacts {
         roles: roles.iter().map(|row| row.get(0)).collect(),
@@ -98,13 +111,16 @@ pub async fn read(node: &Node, session: &Session, query: &NodeQuery, server: &Se
         provider_databases: names(session, PROVIDER_DATABASES).await?,
         unjoined_owners: names(session, UNJOINED_OWNERS).await?,
         extensions: names(session, "SELECT name::text FROM pg_available_extensions").await?,
-        start_time: names(session, "SELECT extract(epoch FROM pg_postmaster_start_time())::text").await?.concat(),
+        start_time: names(session, "SELECT extract(epoch FROM pg_postmaster_start_time())::text")
+            .await?
+            .concat(),
         ..RemoteFacts::default()
     };
     match role_passwords::read(node) {
         Ok(known) => {
             let logins = roles.iter().filter(|row| row.get(1)).map(|row| row.get::<_, String>(0));
-            facts.without_password = logins.filter(|role| *role != node.superuser && !known.contains_key(role)).collect();
+            facts.without_password =
+                logins.filter(|role| *role != node.superuser && !known.contains_key(role)).collect();
         }
         Err(error) => facts.passwords_error = error.to_string(),
     }
@@ -118,7 +134,8 @@ pub async fn read(node: &Node, session: &Session, query: &NodeQuery, server: &Se
         }
         facts.provider_extensions.extend(names(&session, PROVIDER_EXTENSIONS).await?);
         if query.expect_absent {
-            let rows = super::query(&session, &format!("{RELATIONS} AND NOT is_member ORDER BY 1 LIMIT 100")).await?;
+            let rows = super::query(&session, &format!("{RELATIONS} AND NOT is_member ORDER BY 1 LIMIT 100"))
+                .await?;
             let relations = rows.iter().map(|row| row.get::<_, &str>(0));
             facts.contents.extend(relations.map(|name| format!("{name} in database \"{}\"", database.name)));
         }

@@ -28,7 +28,9 @@ const TLS: [&str; 6] =
 /// name.
 pub fn needed(cluster: &ClusterSpec, facts: &Facts) -> BTreeMap<String, Vec<String>> {
     // A Patroni that makes the nodes has settings of its own, and a provider's files are not copied.
-    if cluster.old.is_remote() || cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty()) {
+    if cluster.old.is_remote()
+        || cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty())
+    {
         return BTreeMap::new();
     }
     let view = View::new(cluster, facts);

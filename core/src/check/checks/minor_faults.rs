@@ -117,7 +117,11 @@ fn summaries(view: &View<'_>) -> Vec<Problem> {
         Some(facts?.binaries.as_ref()?.version_num).filter(|version| *version > 0)
     };
     let old = view.old.iter().filter_map(|node| Some(node.server()?.version_num)).min();
-    let new = view.new.iter().filter_map(|node| installed(node.node).or(node.remote_server().map(|server| server.version_num))).min();
+    let new = view
+        .new
+        .iter()
+        .filter_map(|node| installed(node.node).or(node.remote_server().map(|server| server.version_num)))
+        .min();
     let is_upgrade = view.cluster.method() == Method::Upgrade;
     let seed = view
         .new

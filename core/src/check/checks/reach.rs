@@ -31,7 +31,11 @@ fn run(view: &View<'_>) -> Verdict {
             if leader == Some((target.host.as_str(), target.port)) {
                 problems.extend(to_new_leader(subject, reach));
             } else if !missing.contains(&target.user) {
-                problems.extend(if view.cluster.old.is_remote() { to_remote_node(subject, reach) } else { to_old_node(subject, reach) });
+                problems.extend(if view.cluster.old.is_remote() {
+                    to_remote_node(subject, reach)
+                } else {
+                    to_old_node(subject, reach)
+                });
             }
         }
     }
@@ -40,7 +44,11 @@ fn run(view: &View<'_>) -> Verdict {
         for reach in old.facts.into_iter().flat_map(|facts| &facts.reach) {
             let Some(target) = &reach.target else { continue };
             let subject = format!("from host {} to {}:{}", old.spec.host, target.host, target.port);
-            problems.extend(if view.cluster.new.is_remote() { to_remote_node(subject, reach) } else { to_new_leader(subject, reach) });
+            problems.extend(if view.cluster.new.is_remote() {
+                to_remote_node(subject, reach)
+            } else {
+                to_new_leader(subject, reach)
+            });
         }
     }
     has_facts.then_some(problems)

@@ -11,9 +11,11 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
     let mut hosts: BTreeMap<(&str, u16), String> = BTreeMap::new();
     for (c, cluster) in spec.clusters.iter().enumerate() {
         let old = cluster.old.nodes.iter().enumerate();
-        let old = old.map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), old_path(c, n)));
+        let old = old
+            .map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), old_path(c, n)));
         let new = cluster.new.nodes.iter().enumerate();
-        let new = new.map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), new_path(c, n)));
+        let new = new
+            .map(|(n, node)| (&node.host, &node.address, node.port, node.remote.is_some(), new_path(c, n)));
         for (host, address, port, is_remote, node) in old.chain(new) {
             // A remote node uses no port of its agent's host.
             let (host, key, hint) = match is_remote {

@@ -17,20 +17,32 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         ];
         for (side, logins) in sides {
             // The user is empty after a fault.
-            let Some(first) = logins.iter().copied().flatten().find(|login| !login.user.is_empty()) else { continue };
+            let Some(first) = logins.iter().copied().flatten().find(|login| !login.user.is_empty()) else {
+                continue;
+            };
             for (n, login) in logins.iter().enumerate() {
                 let key = &format!("{side}.node[{n}].connection");
                 let message = "other nodes of this cluster have a connection string, but this one has none";
                 refuse(key, login.is_none(), message, "Give one to all of its nodes, or to none.");
                 let differs = login.as_ref().is_some_and(|login| login.user != first.user);
-                refuse(key, differs, "its user differs from that of the first node", "Use the same role for all nodes.");
+                refuse(
+                    key,
+                    differs,
+                    "its user differs from that of the first node",
+                    "Use the same role for all nodes.",
+                );
             }
         }
         if !old.is_remote() {
             let (message, hint) = ("requires that the old nodes have a connection string", "Remove the key.");
             refuse("old.role_passwords", !old.role_passwords.is_empty(), message, hint);
             refuse("new.superuser", new.superuser.is_some(), message, hint);
-            refuse("new.node[0].connection", new.is_remote(), message, "Give the new cluster hosts with agents.");
+            refuse(
+                "new.node[0].connection",
+                new.is_remote(),
+                message,
+                "Give the new cluster hosts with agents.",
+            );
             continue;
         }
         let (message, hint) = ("does not apply to a node that has a connection string", "Remove the key.");
@@ -49,7 +61,12 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             refuse(&format!("{key}.passfile"), login.passfile.is_empty(), message, hint);
             let is_verified = login.sslmode.starts_with("verify-") && !login.sslrootcert.is_empty();
             let message = "the certificate of a remote server has to be verified";
-            refuse(&format!("{key}.sslmode"), is_remote && !is_verified, message, "Set sslrootcert, and omit sslmode.");
+            refuse(
+                &format!("{key}.sslmode"),
+                is_remote && !is_verified,
+                message,
+                "Set sslrootcert, and omit sslmode.",
+            );
         }
     }
 }

@@ -26,6 +26,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Acti
         tag: draft.tag.to_owned(),
         databases: draft.replicated_names(),
         inherited: false,
+        remote_major: if draft.cluster.old.is_remote() { draft.cluster.old.version } else { 0 },
         is_cloned: draft.cluster.method() != crate::fleet::Method::Copy,
         ddl: DdlPolicy::from(draft.cluster.options.ddl).into(),
         reverse_tag: draft.reverse_tag(),

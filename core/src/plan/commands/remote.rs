@@ -28,7 +28,9 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
         "init_copy" => Description {
             title: "Verify that {node} is empty, and reserve it for this operation",
             undo: Some("drops the databases, roles and other objects that pgleap has created there"),
-            commands: |_| vec!["# look for users' objects, and record the operation on the server".to_owned()],
+            commands: |_| {
+                vec!["# look for users' objects, and record the operation on the server".to_owned()]
+            },
         },
         "copy_schema" => Description {
             title: row.title,
@@ -38,7 +40,9 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
         "copy_rows" => Description {
             title: row.title,
             undo: Some("stops the copy"),
-            commands: |_| vec!["# add the tables to the subscriptions with copy_data = true, and wait".to_owned()],
+            commands: |_| {
+                vec!["# add the tables to the subscriptions with copy_data = true, and wait".to_owned()]
+            },
         },
         "fence_node" => Description { title: row.title, undo: row.undo, commands: fence },
         _ => return None,
@@ -47,7 +51,10 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
 
 /// Also for a new cluster with agents, if the old one is remote.
 pub(super) fn copy_schema(draft: &Draft<'_>) -> Vec<String> {
-    dumps(draft, "create the roles and databases, except the provider's; restore these dumps, and subscribe at their LSNs")
+    dumps(
+        draft,
+        "create the roles and databases, except the provider's; restore these dumps, and subscribe at their LSNs",
+    )
 }
 
 pub(super) fn dumps(draft: &Draft<'_>, comment: &str) -> Vec<String> {
@@ -69,11 +76,17 @@ fn fence(draft: &Draft<'_>) -> Vec<String> {
 }
 
 /// A remote server cannot read the agent's files, so the connection string contains the password.
-pub(super) fn subscribe(node: &Node, publisher: &Conninfo, slots: &[DatabaseSlot], name: &str) -> Vec<String> {
+pub(super) fn subscribe(
+    node: &Node,
+    publisher: &Conninfo,
+    slots: &[DatabaseSlot],
+    name: &str,
+) -> Vec<String> {
     let (passfile, sslrootcert, sslmode) = (String::new(), String::new(), "require".to_owned());
     let login = Conninfo { passfile, sslrootcert, sslmode, ..publisher.clone() };
     let create = |slot: &DatabaseSlot| {
-        let source = format!("{} password=<from {}>", conninfo(&login, Some(&slot.database), ""), publisher.passfile);
+        let source =
+            format!("{} password=<from {}>", conninfo(&login, Some(&slot.database), ""), publisher.passfile);
         let statement = format!(
             "CREATE SUBSCRIPTION {0} CONNECTION {1} PUBLICATION {0} WITH (connect = false, slot_name = {2})",
             ident(name),
@@ -82,6 +95,8 @@ pub(super) fn subscribe(node: &Node, publisher: &Conninfo, slots: &[DatabaseSlot
         );
         psql(node, &slot.database, &[statement])
     };
-    let rest = format!("# advance each new origin to {SLOTS_LSN}, and list the tables by a refresh against the node itself");
+    let rest = format!(
+        "# advance each new origin to {SLOTS_LSN}, and list the tables by a refresh against the node itself"
+    );
     slots.iter().map(create).chain([rest]).collect()
 }

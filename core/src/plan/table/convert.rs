@@ -1,7 +1,10 @@
 //! Steps of the convert phase, which turns the physical copy into a logical one: publications, slots,
 //! recovery to the exact LSN, promotion.
 
-use pgleap_proto::node::Capability::{CreateDatabases, CreateRoles, EventTriggers, Host, Origins, Publications, ReplicaMode, Replication, Subscriptions};
+use pgleap_proto::node::Capability::{
+    CreateDatabases, CreateRoles, EventTriggers, Host, Origins, Publications, ReplicaMode, Replication,
+    Subscriptions,
+};
 
 use super::After::{All, Leader as OfLeader, Same};
 use super::Each::{Leader, Replica};

@@ -1,6 +1,6 @@
 //! Steps of the retire phase, in which the retired cluster is stopped, converted or removed.
 
-use pgleap_proto::node::Capability::{Host};
+use pgleap_proto::node::Capability::Host;
 
 use super::Phase::Retire;
 use super::{At, Each, Row};

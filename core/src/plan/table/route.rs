@@ -1,6 +1,8 @@
 //! Steps of the route phase, which prepares to move reads and writes in both directions.
 
-use pgleap_proto::node::Capability::{EventTriggers, Monitor, Origins, Publications, Replication, Subscriptions, Terminate};
+use pgleap_proto::node::Capability::{
+    EventTriggers, Monitor, Origins, Publications, Replication, Subscriptions, Terminate,
+};
 
 use super::After::{All, Leader as OfLeader};
 use super::Each::Leader;

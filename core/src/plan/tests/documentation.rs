@@ -19,7 +19,9 @@ fn the_documentation_is_the_table() {
          those that need its *host*, and `check` probes the other needs. `pgleap plan` shows what its steps do instead.\n\n\
          The [runbook](runbook.md#a-step-failed) lists the errors of each step and the checks that detect them in advance.\n",
     );
-    let need = |need: &Capability| need.as_str_name().trim_start_matches("CAPABILITY_").to_lowercase().replace('_', " ");
+    let need = |need: &Capability| {
+        need.as_str_name().trim_start_matches("CAPABILITY_").to_lowercase().replace('_', " ")
+    };
     let mut phase = None;
     for row in rows() {
         if phase != Some(row.phase) {

@@ -32,8 +32,13 @@ fn run(view: &View<'_>) -> Verdict {
         }
         let language = setting(primary.server, "lc_messages");
         if !["", "C", "POSIX", "en"].contains(&language.split(['.', '_']).next().unwrap_or_default()) {
-            let message = format!("lc_messages is \"{language}\", but DDL replication needs English messages");
-            problems.push(Problem::error(primary.subject(), message, "Set lc_messages to C at the provider."));
+            let message =
+                format!("lc_messages is \"{language}\", but DDL replication needs English messages");
+            problems.push(Problem::error(
+                primary.subject(),
+                message,
+                "Set lc_messages to C at the provider.",
+            ));
         }
         for outbound in &remote.outbound {
             let Some(target) = &outbound.target else { continue };
@@ -55,7 +60,10 @@ fn run(view: &View<'_>) -> Verdict {
                 )),
             }
             if !outbound.password_error.is_empty() {
-                let hint = format!("Correct that file on host {}, whose agent creates the subscriptions.", node.host);
+                let hint = format!(
+                    "Correct that file on host {}, whose agent creates the subscriptions.",
+                    node.host
+                );
                 problems.push(Problem::error(subject, &outbound.password_error, hint));
             }
         }

@@ -1,11 +1,8 @@
 //! The guarantees that are weaker with a remote node.
 
-
-
 use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::super::{Check, Method, Need, Problem, Verdict, View};
-
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-limits",

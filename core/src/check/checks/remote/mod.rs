@@ -17,10 +17,8 @@ pub(super) mod target;
 #[cfg(test)]
 mod tests;
 
-pub(super) const CONNECTION_HINT: &str =
-    "Check the node's connection string, the files that it names on the agent's host, and the provider's firewall.";
-pub(super) const NO_HANDOVER_HINT: &str =
-    "They cannot be moved to or from a remote node. Create them on the other cluster yourself; a switchover requires --accept.";
+pub(super) const CONNECTION_HINT: &str = "Check the node's connection string, the files that it names on the agent's host, and the provider's firewall.";
+pub(super) const NO_HANDOVER_HINT: &str = "They cannot be moved to or from a remote node. Create them on the other cluster yourself; a switchover requires --accept.";
 
 /// The default of `max_sync_workers_per_subscription`. Each such worker needs a slot and a WAL sender.
 pub(super) const TABLE_COPIES: i64 = 2;
@@ -51,7 +49,8 @@ impl<'a> Primary<'a> {
 
     /// None if there is none. The checks "roles" and "remote-target" report one that is missing.
     fn all(view: &View<'a>) -> Option<Vec<Primary<'a>>> {
-        let all = Vec::from_iter([Side::Old, Side::New].into_iter().filter_map(|side| Primary::of(view, side)));
+        let all =
+            Vec::from_iter([Side::Old, Side::New].into_iter().filter_map(|side| Primary::of(view, side)));
         (!all.is_empty()).then_some(all)
     }
 

@@ -23,20 +23,26 @@ fn run(view: &View<'_>) -> Verdict {
         let database = old.server.databases.iter().find(|database| database.name == found.database)?;
         let (what, hint) = describe(found.kind());
         let problem = match found.kind() {
-            Kind::ExtensionTables | Kind::PartitionedReferences | Kind::VolatileViews | Kind::UserMappings => Problem::warning,
+            Kind::ExtensionTables
+            | Kind::PartitionedReferences
+            | Kind::VolatileViews
+            | Kind::UserMappings => Problem::warning,
             _ => Problem::error,
         };
         let message = format!("{what}: {}", few(&found.names));
-        problems.push(problem(format!("database \"{}\"", database.name), message, hint).listing(database, &found.names));
+        problems.push(
+            problem(format!("database \"{}\"", database.name), message, hint).listing(database, &found.names),
+        );
     }
     Some(problems)
 }
 
 fn describe(kind: Kind) -> (&'static str, &'static str) {
     match kind {
-        Kind::ProviderRelations => {
-            ("relations belong to a superuser or to the provider", "Give them an ordinary owner, or drop them.")
-        }
+        Kind::ProviderRelations => (
+            "relations belong to a superuser or to the provider",
+            "Give them an ordinary owner, or drop them.",
+        ),
         Kind::ExtensionTables => (
             "tables of extensions belong to the provider, and are not replicated",
             "Copy the rows that you have added to them yourself.",
@@ -65,6 +71,8 @@ fn describe(kind: Kind) -> (&'static str, &'static str) {
             "foreign servers have user mappings, whose passwords cannot be read",
             "Create the mappings on the new cluster yourself.",
         ),
-        Kind::Unspecified => ("a newer agent reports objects that cannot be replicated", "Update the coordinators."),
+        Kind::Unspecified => {
+            ("a newer agent reports objects that cannot be replicated", "Update the coordinators.")
+        }
     }
 }

@@ -42,17 +42,21 @@ fn missing(primary: &Primary<'_>, denied: &DeniedCapability) -> Problem {
     let (login, database) = (ident(&primary.node.superuser), ident(&denied.database));
     let grant = |what: &str| format!("Run: GRANT {what} TO {login};");
     let alter = |what: &str| format!("Run: ALTER ROLE {login} {what};");
-    let admin = format!("Grant it the provider's administrator role. On RDS, run: GRANT rds_superuser TO {login};");
+    let admin =
+        format!("Grant it the provider's administrator role. On RDS, run: GRANT rds_superuser TO {login};");
     let (what, hint) = match denied.capability() {
-        Capability::Replication => {
-            ("use replication slots", format!("{} On RDS, run instead: GRANT rds_replication TO {login};", alter("REPLICATION")))
-        }
+        Capability::Replication => (
+            "use replication slots",
+            format!("{} On RDS, run instead: GRANT rds_replication TO {login};", alter("REPLICATION")),
+        ),
         Capability::Publications => ("create publications", grant(&format!("CREATE ON DATABASE {database}"))),
         Capability::Subscriptions => ("create subscriptions", admin),
         Capability::EventTriggers => ("create event triggers", admin),
         Capability::Origins => (
             "use replication origins",
-            format!("{admin} Elsewhere, run in each database: GRANT EXECUTE ON FUNCTION {ORIGIN_FUNCTIONS} TO {login};"),
+            format!(
+                "{admin} Elsewhere, run in each database: GRANT EXECUTE ON FUNCTION {ORIGIN_FUNCTIONS} TO {login};"
+            ),
         ),
         Capability::ReplicaMode => ("set session_replication_role", admin),
         Capability::Terminate => ("terminate sessions", grant("pg_signal_backend")),
@@ -61,5 +65,9 @@ fn missing(primary: &Primary<'_>, denied: &DeniedCapability) -> Problem {
         Capability::CreateDatabases => ("create databases", alter("CREATEDB")),
         _ => ("do all that is required", admin),
     };
-    Problem::error(primary.subject(), format!("role {login} cannot {what} (in database {database}: {})", denied.error), hint)
+    Problem::error(
+        primary.subject(),
+        format!("role {login} cannot {what} (in database {database}: {})", denied.error),
+        hint,
+    )
 }

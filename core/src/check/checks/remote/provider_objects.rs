@@ -16,15 +16,28 @@ pub(in crate::check) const CHECK: Check = Check {
 };
 
 /// Any other database of a superuser may have users' data.
-const KNOWN_DATABASES: [&str; 5] = ["rdsadmin", "cloudsqladmin", "azure_sys", "azure_maintenance", "template1"];
+const KNOWN_DATABASES: [&str; 5] =
+    ["rdsadmin", "cloudsqladmin", "azure_sys", "azure_maintenance", "template1"];
 
 fn run(view: &View<'_>) -> Verdict {
     let old = Primary::of(view, Side::Old)?;
-    let (known, others): (Vec<String>, Vec<String>) =
-        old.remote.provider_databases.iter().cloned().partition(|name| KNOWN_DATABASES.contains(&name.as_str()));
-    let kinds = [("roles", &old.remote.provider_roles), ("databases", &known), ("extensions", &old.remote.provider_extensions)];
+    let (known, others): (Vec<String>, Vec<String>) = old
+        .remote
+        .provider_databases
+        .iter()
+        .cloned()
+        .partition(|name| KNOWN_DATABASES.contains(&name.as_str()));
+    let kinds = [
+        ("roles", &old.remote.provider_roles),
+        ("databases", &known),
+        ("extensions", &old.remote.provider_extensions),
+    ];
     let notes = kinds.into_iter().filter(|(_, names)| !names.is_empty()).map(|(kind, names)| {
-        Problem::note(old.subject(), format!("the provider's {kind} are left out: {}", names.join(", ")), CHECK.hint)
+        Problem::note(
+            old.subject(),
+            format!("the provider's {kind} are left out: {}", names.join(", ")),
+            CHECK.hint,
+        )
     });
     let warnings = others.iter().map(|name| {
         Problem::warning(

@@ -23,19 +23,23 @@ fn run(view: &View<'_>) -> Verdict {
             let hint = "Without a fence, no switchover is possible. Correct the roles as the message says.";
             problems.push(Problem::error(primary.subject(), &facts.fence_refused, hint));
         }
-        let replication = if *side == Side::Old { &cluster.old.replication } else { &cluster.new.replication };
+        let replication =
+            if *side == Side::Old { &cluster.old.replication } else { &cluster.new.replication };
         let is_admitted = |user: &String| [&node.superuser, &replication.user].contains(&user);
         let sessions = server.sessions.iter().filter(|session| is_admitted(&session.user));
-        let mut users = Vec::from_iter(
-            sessions.map(|one| format!("process {} of {} (\"{}\" at {})", one.pid, one.user, one.application, one.client_addr)),
-        );
+        let mut users = Vec::from_iter(sessions.map(|one| {
+            format!("process {} of {} (\"{}\" at {})", one.pid, one.user, one.application, one.client_addr)
+        }));
         let poolers = view.facts.logins.poolers.iter();
         let poolers = poolers.filter(|pooler| pooler.logins.iter().any(|login| is_admitted(&login.user)));
         users.extend(poolers.map(|pooler| format!("pooler {}", pooler.name)));
         if !users.is_empty() {
             problems.push(Problem::error(
                 primary.subject(),
-                format!("the fence could not keep out these clients, which use pgleap's login: {}", few(&users)),
+                format!(
+                    "the fence could not keep out these clients, which use pgleap's login: {}",
+                    few(&users)
+                ),
                 "Give pgleap a role of its own, or end these sessions.",
             ));
         }
@@ -51,15 +55,22 @@ fn passwords(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
         "" => "a file, and name it with role_passwords in [cluster.old]",
         file => file,
     };
-    let hint = format!("On host {}, add a line ROLE:PASSWORD for each role to {file}. The file needs mode 0600.", old.node.host);
+    let hint = format!(
+        "On host {}, add a line ROLE:PASSWORD for each role to {file}. The file needs mode 0600.",
+        old.node.host
+    );
     if !old.remote.passwords_error.is_empty() {
         return Some(Problem::error(old.subject(), &old.remote.passwords_error, hint));
     }
     // A role that the new server has already keeps its password there.
     let present = Primary::of(view, Side::New).map(|new| new.remote.roles.as_slice()).unwrap_or_default();
-    let roles = Vec::from_iter(old.remote.without_password.iter().filter(|role| !present.contains(role)).cloned());
+    let roles =
+        Vec::from_iter(old.remote.without_password.iter().filter(|role| !present.contains(role)).cloned());
     (!roles.is_empty()).then(|| {
-        let message = format!("these roles can log in, but would have no password on the new cluster: {}", roles.join(", "));
+        let message = format!(
+            "these roles can log in, but would have no password on the new cluster: {}",
+            roles.join(", ")
+        );
         Problem::warning(old.subject(), message, hint)
     })
 }
@@ -70,7 +81,10 @@ fn elevated(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
     let (what, hint) = match new.is_remote() {
         true if new.superuser == old.node.superuser => return None,
         true => ("pgleap's login on", "Give pgleap the same login on both clusters."),
-        false => ("the superuser of", "Choose another name with superuser in [cluster.new], and in Patroni's configuration."),
+        false => (
+            "the superuser of",
+            "Choose another name with superuser in [cluster.new], and in Patroni's configuration.",
+        ),
     };
     let message = format!("role \"{}\" would become {what} the new cluster", new.superuser);
     old.remote.roles.contains(&new.superuser).then(|| Problem::error(old.subject(), message, hint))

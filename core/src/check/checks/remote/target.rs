@@ -22,8 +22,15 @@ pub(in crate::check) const CHECK: Check = Check {
 };
 
 /// Settings that change the results of applications' statements, and that the agent's session leaves as they are.
-const VISIBLE_SETTINGS: [&str; 7] =
-    ["TimeZone", "DateStyle", "IntervalStyle", "bytea_output", "default_text_search_config", "lc_monetary", "lc_numeric"];
+const VISIBLE_SETTINGS: [&str; 7] = [
+    "TimeZone",
+    "DateStyle",
+    "IntervalStyle",
+    "bytea_output",
+    "default_text_search_config",
+    "lc_monetary",
+    "lc_numeric",
+];
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::from_iter(view.new.iter().filter_map(|node| {
@@ -38,10 +45,13 @@ fn run(view: &View<'_>) -> Verdict {
         let message = format!("the server is not empty: it has {}", few(&new.remote.contents));
         let server = Thing::Server { host: new.node.address.clone(), port: view.new.first()?.spec.port };
         let hint = "Use an empty instance, or drop these objects if nothing needs them.";
-        problems.push(Problem::error(new.subject(), message, hint).removing([server], "Use an empty instance."));
+        problems
+            .push(Problem::error(new.subject(), message, hint).removing([server], "Use an empty instance."));
     }
-    let used = old.databases.iter().flat_map(|database| &database.extensions).map(|extension| &extension.name);
-    let missing = Vec::from_iter(BTreeSet::from_iter(used.filter(|name| !new.remote.extensions.contains(name))));
+    let used =
+        old.databases.iter().flat_map(|database| &database.extensions).map(|extension| &extension.name);
+    let missing =
+        Vec::from_iter(BTreeSet::from_iter(used.filter(|name| !new.remote.extensions.contains(name))));
     if !missing.is_empty() {
         problems.push(Problem::error(
             new.subject(),
@@ -62,7 +72,9 @@ fn run(view: &View<'_>) -> Verdict {
 
 /// How the server differs from the node in the fleet file.
 fn mismatch(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str)> {
-    let Some(server) = node.remote_server() else { return Some((node.node?.connect_error.clone(), CONNECTION_HINT)) };
+    let Some(server) = node.remote_server() else {
+        return Some((node.node?.connect_error.clone(), CONNECTION_HINT));
+    };
     let (first, major, declared) = (view.new.first()?, server.version_num / 10_000, view.cluster.new.version);
     // Providers create instances from an image, so two of them can have the same system identifier.
     let start = node.node?.remote.as_ref().map(|remote| &remote.start_time);
@@ -71,13 +83,20 @@ fn mismatch(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str
     });
     let order = "List the primary first, and then its read replicas.";
     if is_old {
-        Some(("the connection string leads to the old primary".to_owned(), "Create another instance for the new cluster."))
+        Some((
+            "the connection string leads to the old primary".to_owned(),
+            "Create another instance for the new cluster.",
+        ))
     } else if major != declared {
-        Some((format!("the node runs PostgreSQL {major}, but cluster.new.version is {declared}"), "Correct the fleet file."))
+        Some((
+            format!("the node runs PostgreSQL {major}, but cluster.new.version is {declared}"),
+            "Correct the fleet file.",
+        ))
     } else if node.spec == first.spec {
         server.in_recovery.then(|| ("the first new node is in recovery".to_owned(), order))
     } else {
-        let is_replica = server.in_recovery && server.system_identifier == first.remote_server()?.system_identifier;
+        let is_replica =
+            server.in_recovery && server.system_identifier == first.remote_server()?.system_identifier;
         (!is_replica).then(|| (format!("the node is not a standby of {}", first.spec.name), order))
     }
 }
@@ -93,9 +112,11 @@ fn parameters(view: &View<'_>, new: &Primary<'_>) -> Verdict {
         ("max_sync_workers_per_subscription", 1),
         ("max_worker_processes", count + 2),
     ];
-    let low = minimums.into_iter().filter(|(name, least)| number(server, name).is_some_and(|value| value < *least));
+    let low =
+        minimums.into_iter().filter(|(name, least)| number(server, name).is_some_and(|value| value < *least));
     let level = setting(server, "wal_level");
-    let decodes = level == "logical" || level == "replica" && PgVersion(new.node.major).has(Feature::DynamicWalLevel);
+    let decodes =
+        level == "logical" || level == "replica" && PgVersion(new.node.major).has(Feature::DynamicWalLevel);
     let all = (!decodes).then(|| ("wal_level", "logical".to_owned())).into_iter();
     let all = all.chain(low.map(|(name, least)| (name, least.to_string())));
     Some(Vec::from_iter(all.map(|(name, value)| {

@@ -34,7 +34,8 @@ fn an_older_agent_gets_no_plan() {
 fn only_a_primary_that_is_yet_to_come_may_refuse_connections() {
     let [between, leaving] = [of_file(REMOTE), of_file(&leaving_remote())].map(|mut case| {
         let target = Some(case.cluster.reach_back(&case.cluster.new.nodes[0]));
-        old(&mut case).outbound = vec![OutboundFacts { target, answer: Answer::Refused.into(), ..Default::default() }];
+        old(&mut case).outbound =
+            vec![OutboundFacts { target, answer: Answer::Refused.into(), ..Default::default() }];
         case
     });
     between.expect("remote-access", Error, "could not connect");
