@@ -11,6 +11,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 
 use super::sql::{Session, literal};
+use super::subscriptions::readable;
 use super::upstream;
 
 /// `(schema, table)` and the state in `pg_subscription_rel`; `r` is ready.
@@ -48,7 +49,7 @@ pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscri
         unsplit!("s.subname"),
         " = $1 AND d.datname = current_database() AND c.relkind <> 'S'"
     );
-    let rows = session.query(sql, &[&subscription, &statements::ddl::LOADING_LSN]).await;
+    let rows = session.query(&*readable(session, sql), &[&subscription, &statements::ddl::LOADING_LSN]).await;
     let rows =
         rows.with_context(|| format!("could not read the tables of subscription \"{subscription}\""))?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())

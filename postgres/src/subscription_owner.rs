@@ -6,6 +6,8 @@
 //!
 //! The role is a superuser, because subscriptions need one before 16. It may log in, because the role of a
 //! background worker has to before 17. It has no password.
+//!
+//! A remote node has no such role. Its login owns the subscriptions.
 
 use pgleap_common::statements;
 use pgleap_proto::node::Node;
@@ -19,6 +21,9 @@ const OF_OTHERS: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_d
 
 /// Creates the role if it does not exist.
 pub async fn create(session: &Session, name: &str) -> Result<()> {
+    if session.is_remote() {
+        return Ok(());
+    }
     let context = || format!("could not create role \"{name}\", which owns the subscriptions");
     let sql = "SELECT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles r ON r.oid = s.setrole \
                WHERE s.setdatabase = 0 AND r.rolname::text = $1 \
@@ -40,7 +45,7 @@ pub async fn create(session: &Session, name: &str) -> Result<()> {
 pub async fn bring_over(node: &Node, session: &Session, name: &str) -> Result<Vec<String>> {
     let rows = session.fetch(OF_OTHERS, &[&name]).await;
     let rows = rows.with_context(|| format!("could not read the owner of subscription \"{name}\""))?;
-    if rows.is_empty() || sql::in_recovery(session).await? {
+    if rows.is_empty() || node.is_remote() || sql::in_recovery(session).await? {
         return Ok(Vec::new());
     }
     create(session, name).await?;

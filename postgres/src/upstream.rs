@@ -31,7 +31,16 @@ pub struct Identity {
 /// Runs `IDENTIFY_SYSTEM` on a physical replication connection. This needs exactly the privilege that a
 /// standby's WAL receiver needs, and no database.
 pub async fn identify(node: &Node, upstream: &Conninfo) -> Result<Identity> {
-    let psql = psql(node, upstream, Kind::Physical, &["IDENTIFY_SYSTEM", "SHOW server_version_num"])?;
+    identify_by(node, upstream, Kind::Physical).await
+}
+
+/// As [`identify`], on the connection of a subscription. A managed server admits no other replication.
+pub async fn identify_in(node: &Node, upstream: &Conninfo, database: &str) -> Result<Identity> {
+    identify_by(node, upstream, Kind::Logical(database)).await
+}
+
+async fn identify_by(node: &Node, upstream: &Conninfo, kind: Kind<'_>) -> Result<Identity> {
+    let psql = psql(node, upstream, kind, &["IDENTIFY_SYSTEM", "SHOW server_version_num"])?;
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
     parse_identity(&printed.stdout).ok_or_else(|| {
         StepError::new(

@@ -13,7 +13,7 @@ use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
-use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::wait::Wait;
 use tokio::time::Instant;
 
@@ -59,12 +59,12 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
     try_join_all(sessions.0.iter().map(|database| find(view, database))).await
 }
 
-/// Disables the subscriptions of all databases durably (from PostgreSQL 13 on, in one transaction), and removes the names of their
-/// slots. Does nothing if they are stopped already. Their [workers](super::workers) stay until something
-/// wakes them.
+/// Disables the subscriptions of all databases durably (on a local node from PostgreSQL 13 on, in one transaction),
+/// and removes the names of their slots. Does nothing if they are stopped already. Their
+/// [workers](super::workers) stay until something wakes them.
 pub(super) async fn disable(view: &View, sessions: &Sessions) -> Result<()> {
     let (name, session) = (view.subscription(), sessions.any()?);
-    if !session.version().has(Feature::NullableSlotName) {
+    if session.is_remote() || !session.version().has(Feature::NullableSlotName) {
         return try_join_all(
             sessions.0.iter().map(|database| subscriptions::detach(&database.session, name)),
         )
@@ -94,6 +94,9 @@ pub(super) async fn mute_triggers(view: &View, databases: &[&Database], is_muted
 
 /// Runs the statement of [`disable`] for no subscription.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
+    if session.is_remote() {
+        return Ok(());
+    }
     session
         .fetch(catalog_writes::DETACH_SUBSCRIPTIONS, &[&""])
         .await
@@ -159,7 +162,8 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     };
     // The event trigger adds each new table to the subscription, unless the table's transaction is too old to
     // see the subscription. No such transaction is left on a fenced node.
-    subscriptions::follow_all_tables(&database.session, view.subscription()).await?;
+    let publisher = required(&view.other().node, "node")?;
+    subscriptions::follow(view.node(), publisher, &database.session, view.subscription()).await?;
     // A fold may have exchanged the origin.
     let found = find(view, database).await?;
     name_slot(view, database).await?;
@@ -218,7 +222,7 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
 /// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
     mute_triggers(view, databases, true).await?;
-    if !PgVersion(view.node().major).has(Feature::PerSubscriptionRetry) {
+    if !view.node().is_remote() && !PgVersion(view.node().major).has(Feature::PerSubscriptionRetry) {
         return enable_in_one_transaction(view, databases).await;
     }
     let all = async |sql: &str| {

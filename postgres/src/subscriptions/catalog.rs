@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use pgleap_common::pg_version::Feature;
+use pgleap_system::error::{Result, WithContext};
 
 use crate::labels;
 use crate::sql::Session;
@@ -41,4 +42,26 @@ pub fn readable<'a>(session: &Session, query: &'a str) -> Cow<'a, str> {
         Some(rest) => format!("WITH {with}, {rest}"),
         None => format!("WITH {with} {query}"),
     })
+}
+
+/// The key of the record of a subscription in the session's database, and its OID.
+async fn identify(session: &Session, name: &str) -> Result<(String, u32)> {
+    let sql = "SELECT format('subscription %s in %s.', $1::text, d.oid), objid \
+        FROM pg_database d, pg_get_object_address('subscription', ARRAY[$1], '{}') WHERE datname = current_database()";
+    let row = session.query_one(sql, &[&name]).await;
+    row.map(|row| (row.get(0), row.get(1))).with_context(|| format!("could not find subscription \"{name}\""))
+}
+
+/// In the transaction that has created the subscription.
+pub(super) async fn record_oid(session: &Session, name: &str) -> Result<()> {
+    if !hides_oids(session) {
+        return Ok(());
+    }
+    let (key, oid) = identify(session, name).await?;
+    labels::put(session, &key, &oid).await
+}
+
+/// In the transaction that will drop the subscription.
+pub(super) async fn forget_oid(session: &Session, name: &str) -> Result<()> {
+    labels::remove(session, &identify(session, name).await?.0).await
 }

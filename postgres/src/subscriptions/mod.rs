@@ -1,18 +1,24 @@
 //! pgleap's subscriptions on a subscriber: one in each database, all with the same name.
 
 mod catalog;
+mod diagnosis;
+mod refresh;
+pub mod remote;
 
 use std::time::Duration;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_common::statements::schema_of;
+use pgleap_common::statements::{self, schema_of};
 use pgleap_common::unsplit;
 use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::step::DatabaseSlot;
 use pgleap_system::error::{Result, WithContext};
 use pgleap_system::wait::Wait;
 use tokio_postgres::error::SqlState;
 
 pub use self::catalog::readable;
+pub use self::refresh::{Add, Refresh};
 use super::catalog_writes;
 use super::sql::{self, Session, ident, literal};
 
@@ -74,14 +80,50 @@ pub async fn find(session: &Session, name: &str) -> Result<Option<Subscription>>
 }
 
 /// The connection string of the subscription of that name in the session's database; `None` if there is no
-/// such subscription.
+/// such subscription. On a remote node, it is the one that a local node would have.
 pub async fn conninfo(session: &Session, name: &str) -> Result<Option<String>> {
+    if session.is_remote() {
+        let found = remote::Upstream::read(session, name).await?;
+        return Ok(
+            found.map(|(found, _)| statements::subscription_conninfo(&found.publisher, &found.slot, name))
+        );
+    }
     let sql = "SELECT s.subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database()";
     let row = session.query_opt(sql, &[&name]).await;
     Ok(row
         .with_context(|| format!("could not read the connection string of subscription \"{name}\""))?
         .map(|row| row.get(0)))
+}
+
+/// Makes the subscription connect to this publisher. A running worker restarts if that is a change.
+pub async fn redirect(
+    session: &Session,
+    name: &str,
+    publisher: &Conninfo,
+    slot: &DatabaseSlot,
+) -> Result<()> {
+    let context = || {
+        let Conninfo { host, port, .. } = publisher;
+        format!(
+            "could not redirect subscription \"{name}\" in database \"{}\" to {host}:{port}",
+            slot.database
+        )
+    };
+    if session.is_remote() {
+        return remote::redirect(session, name, publisher, slot).await.with_context(context);
+    }
+    let conninfo = literal(&statements::subscription_conninfo(publisher, slot, name));
+    let sql = format!("ALTER SUBSCRIPTION {} CONNECTION {conninfo}", ident(name));
+    session.batch_execute(&sql).await.with_context(context)
+}
+
+/// Sets the position of a subscription that has no worker. The transaction ID makes the commit flush it.
+pub async fn advance(session: &Session, name: &str, lsn: Lsn) -> Result<()> {
+    let advance = statements::advance_origin(name, &lsn.to_string());
+    let advanced =
+        session.batch_execute(&format!("SELECT txid_current(); {}", readable(session, &advance))).await;
+    advanced.with_context(|| format!("could not set the position of subscription \"{name}\""))
 }
 
 /// How often the subscription's worker has failed, including lost connections (`pg_stat_subscription_stats`).
@@ -98,10 +140,11 @@ pub async fn failures(session: &Session, major: u32, name: &str) -> Result<i64> 
 }
 
 /// Resets PostgreSQL's statistics of the subscriptions of that name, in every database. Does nothing
-/// before 15.
+/// before 15, or without the privilege.
 pub async fn reset_counts(session: &Session, name: &str) -> Result<()> {
     let context = || format!("could not reset the statistics of subscription \"{name}\"");
-    let counts = "SELECT to_regproc('pg_catalog.pg_stat_reset_subscription_stats') IS NOT NULL";
+    let counts =
+        "SELECT has_function_privilege(to_regproc('pg_stat_reset_subscription_stats'), 'EXECUTE') IS TRUE";
     if session.query_one(counts, &[]).await.with_context(context)?.get(0) {
         let sql =
             "SELECT pg_stat_reset_subscription_stats(oid) FROM pg_subscription WHERE subname::text = $1";
@@ -202,11 +245,22 @@ pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
         .with_context(|| format!("could not add tables to subscription \"{name}\""))
 }
 
+/// As [`follow_all_tables`], on any node.
+pub async fn follow(node: &Node, publisher: &Node, session: &Session, name: &str) -> Result<()> {
+    if !node.is_remote() {
+        return follow_all_tables(session, name).await;
+    }
+    Refresh { node, publisher: (&publisher.address, publisher.port), name, add: Add::All }.run(session).await
+}
+
 /// Drops a subscription with its streams, and leaves their slots on the publisher alone. Succeeds if there is no such
 /// subscription.
 pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
-    if find(session, name).await?.is_none() {
-        return drop_load_origins(session).await;
+    match (find(session, name).await?, session.is_remote()) {
+        (None, true) => return Ok(()),
+        (None, false) => return drop_load_origins(session).await,
+        (Some(_), true) => return remote::remove(session, name).await,
+        (Some(_), false) => {}
     }
     fold(session, name).await?;
     let context = || format!("could not drop subscription \"{name}\"");
@@ -248,8 +302,11 @@ async fn drop_load_origins(session: &Session) -> Result<()> {
 /// Advancing an origin is not transactional. After a rollback its position stays in shared memory under an id
 /// that is free again. The next origin with that id would inherit the position and silently skip rows
 /// (origin.c). PostgreSQL removes a position when an origin with its id is dropped (`replorigin_drop`), and
-/// assigns the lowest free id first (`replorigin_create`).
+/// assigns the lowest free id first (`replorigin_create`). On a remote node, no advance is rolled back.
 pub async fn forget_nameless_origins(session: &Session) -> Result<u32> {
+    if session.is_remote() {
+        return Ok(0);
+    }
     let context = || "could not remove the positions of unnamed replication origins";
     let mut forgotten = 0;
     loop {
@@ -279,7 +336,10 @@ pub async fn detach(session: &Session, name: &str) -> Result<()> {
     if find(session, name).await?.is_none_or(|found| found.slot.is_empty()) {
         return Ok(());
     }
-    let sql =
-        format!("ALTER SUBSCRIPTION {0} DISABLE; ALTER SUBSCRIPTION {0} SET (slot_name = NONE)", ident(name));
+    let lock = if session.is_remote() { remote::lock(name) } else { String::new() };
+    let sql = format!(
+        "{lock}; ALTER SUBSCRIPTION {0} DISABLE; ALTER SUBSCRIPTION {0} SET (slot_name = NONE)",
+        ident(name)
+    );
     session.batch_execute(&sql).await.with_context(|| format!("could not disable subscription \"{name}\""))
 }

@@ -29,7 +29,13 @@ impl Due<'_> {
         let MonitoredNode { config, cluster, node, side, .. } = monitored;
         let conditions = monitored.conditions();
         let mut params = Validate { node: Some(node.clone()), ..replication(cluster, *side) };
-        params.slots.retain(|slot| conditions.iter().any(|one| one.database == slot.database && is_due(one)));
+        // The worker of a remote node may fail until a table has left its subscription.
+        let workers =
+            monitored.sample().filter(|_| node.is_remote()).map(|sample| sample.apply).unwrap_or_default();
+        params.slots.retain(|slot| {
+            conditions.iter().any(|one| one.database == slot.database && is_due(one))
+                || workers.iter().any(|one| one.database == slot.database && one.failing_ms > 0)
+        });
         (!params.slots.is_empty() && is_publisher(&config.state_dir, &cluster.operation, &params))
             .then(|| Due { monitored, params, report: Reporter::default() })
     }

@@ -18,6 +18,8 @@ use super::meter::Amount;
 
 pub(crate) const TABLES: &str = include_str!("target_tables.sql");
 pub(crate) const FUNCTIONS: [&str; 2] = [restore::DOMAIN_CHECKS, include_str!("target.sql")];
+/// Those for a remote node.
+pub(crate) const REMOTE_FUNCTIONS: &str = include_str!("tablesync.sql");
 
 const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -69,6 +71,9 @@ impl<'a> Target<'a> {
 
     /// The script that creates the functions of the copy.
     pub(crate) fn functions(&self) -> String {
+        if self.node.is_remote() {
+            return self.fill(REMOTE_FUNCTIONS);
+        }
         FUNCTIONS.map(|script| self.fill(script)).concat()
     }
 

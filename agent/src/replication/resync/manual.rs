@@ -45,6 +45,12 @@ pub async fn run(request: &NodeDdlRequest) -> Result<DdlReply> {
     let cluster = required(&request.cluster, "cluster")?;
     let action = request.action();
     let purpose = if action == DdlAction::Run { "run the script" } else { "show or resolve DDL" };
+    if action == DdlAction::Run && cluster.has_remote() {
+        return Err(refusal(
+            "cannot run a script on one cluster, because the operation has a remote node",
+            "Run its statements on the cluster that accepts writes, or after the operation.",
+        ));
+    }
     let mut statements = Vec::new();
     for one in cluster.databases.iter().filter(|one| ["", &one.database].contains(&request.database.as_str()))
     {

@@ -67,9 +67,7 @@ impl File {
             Data::Table(name) => self.copy(session, name).await?,
             Data::Rows(rows) => self.select(session, rows).await?,
             Data::LargeObjects(oids) => {
-                let query = format!(
-                    "(SELECT * FROM pg_largeobject WHERE loid = ANY (ARRAY{oids:?}::oid[]) ORDER BY 1, 2)"
-                );
+                let query = format!("({} ORDER BY 1, 2)", super::pages(session, oids));
                 self.copy(session, &query).await?
             }
             Data::Database(_) => self.dump(node, database).await.map(|()| true)?,
@@ -82,7 +80,11 @@ impl File {
     /// Returns whether there is a row.
     async fn copy(&mut self, session: &Session, source: &str) -> Result<bool> {
         let context = || "could not read the data to save";
-        session.batch_execute(PRINTED_ALIKE).await.with_context(context)?;
+        // A policy could hide rows from the login of a remote node.
+        session
+            .batch_execute(&format!("{PRINTED_ALIKE}; SET row_security = off"))
+            .await
+            .with_context(context)?;
         // Not every value can be converted.
         let encoding = session.query_one("SHOW server_encoding", &[]).await.with_context(context)?;
         let sql =

@@ -124,8 +124,8 @@ impl Saver {
                     .await
             }
             Data::LargeObjects(oids) => {
-                let sql = "SELECT count(*) * 2048 FROM pg_largeobject WHERE loid = ANY ($1)";
-                session.query_one(sql, &[&oids]).await
+                let sql = format!("SELECT count(*) * 2048 FROM ({}) AS pages", pages(session, oids));
+                session.query_one(&sql, &[]).await
             }
             Data::Database(_) => session.query_one("SELECT pg_database_size(current_database())", &[]).await,
         };
@@ -162,6 +162,18 @@ impl Saver {
         );
         Ok((!files.is_empty()).then(|| LossKind::Saved.of(&self.host, text)))
     }
+}
+
+/// A query for the rows of `pg_largeobject`, which the login of a remote node cannot read.
+fn pages(session: &Session, oids: &[u32]) -> String {
+    if !session.is_remote() {
+        return format!("SELECT * FROM pg_largeobject WHERE loid = ANY (ARRAY{oids:?}::oid[])");
+    }
+    format!(
+        "SELECT oid AS loid, pageno, lo_get(oid, pageno * 2048, 2048) AS data FROM ( \
+           SELECT oid, lo_lseek64(lo_open(oid, x'40000'::int), 0, 2) AS size FROM pg_largeobject_metadata \
+           WHERE oid = ANY (ARRAY{oids:?}::oid[])) AS object, generate_series(0, (size + 2047) / 2048 - 1) AS pageno"
+    )
 }
 
 fn refusal(reason: &str) -> StepError {

@@ -24,7 +24,8 @@ use crate::step::upgrade::analyze::tables;
 use crate::step::{Probe, Step};
 
 /// The short `deadlock_timeout` cancels autovacuum, and usually has this session fail instead of the apply worker.
-const SETTINGS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET deadlock_timeout = '10ms'; SET synchronous_commit = off";
+const SETTINGS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET synchronous_commit = off; \
+    SELECT set_config('deadlock_timeout', '10ms', false) WHERE current_setting('is_superuser') = 'on'";
 
 /// See [`Analyze`].
 pub struct FullAnalyzeStep(pub Analyze);

@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use pgleap_common::statements;
 use pgleap_common::units::count;
 use pgleap_host::fence;
-use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::subscriptions::{self, Subscription};
+use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::subscriptions::{self, Add, Refresh, Subscription};
 use pgleap_postgres::{relations, subscription_owner, upstream};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
@@ -46,6 +46,11 @@ impl SubscribeStep {
         }
         Err(StepError::new(Code::StepInterrupted, "the coordinator sent no LSN for the replication origins")
             .with_detail("This is a bug in pgleap."))
+    }
+
+    async fn identify(&self) -> Result<upstream::Identity> {
+        let database = self.0.slots.first().map_or("postgres", |slot| &slot.database);
+        upstream::identify_in(self.node()?, self.publisher()?, database).await
     }
 
     async fn check_primary(&self) -> Result<()> {
@@ -140,14 +145,7 @@ impl SubscribeStep {
     /// connection.
     async fn redirect(&self, cx: &Context, session: &Session, slot: &DatabaseSlot) -> Result<()> {
         let (name, to) = (&self.0.subscription, self.publisher()?);
-        let alter =
-            format!("ALTER SUBSCRIPTION {} CONNECTION {}", ident(name), literal(&self.conninfo(slot)?));
-        session.batch_execute(&alter).await.with_context(|| {
-            format!(
-                "could not redirect subscription \"{name}\" in database \"{}\" to {}:{}",
-                slot.database, to.host, to.port
-            )
-        })?;
+        subscriptions::redirect(session, name, to, slot).await?;
         let line = format!(
             "redirected the subscription in database \"{}\" to {}:{}",
             slot.database, to.host, to.port
@@ -157,7 +155,7 @@ impl SubscribeStep {
     }
 
     async fn subscribe_all(&self, cx: &Context, missing: Vec<&DatabaseSlot>) -> Result<()> {
-        let publisher = upstream::identify(self.node()?, self.publisher()?).await?;
+        let publisher = self.identify().await?;
         if let Some(slot) = self.0.slots.first() {
             upstream::check_leads(self.node()?, self.publisher()?, &slot.database).await?;
         }
@@ -205,9 +203,21 @@ impl SubscribeStep {
                     major: node.major,
                     publisher_major,
                 };
+                if node.is_remote() {
+                    subscriptions::remote::check_reaches(&session, self.publisher()?, &slot.database).await?;
+                    let created =
+                        subscriptions::remote::create(&session, subscription, self.publisher()?, slot).await;
+                    created.with_code(Code::SubscriptionNotCreated)?;
+                }
                 format!("{}; {};", subscription.create(), statements::follow_tables(&self.0.subscription))
             }
         };
+        if node.is_remote() {
+            // The position comes last, because it shows that the rest is done.
+            let (name, Conninfo { host, port, .. }) = (&self.0.subscription, self.publisher()?);
+            Refresh { node, publisher: (host, *port), name, add: Add::All }.run(&session).await?;
+            return subscriptions::advance(&session, name, self.target()?).await;
+        }
         subscription_owner::create(&session, &self.0.subscription).await?;
         let own = statements::own_subscription(&self.0.subscription);
         // Moves the origin last: an abort does not undo that, and after it only the commit can fail.
@@ -243,7 +253,7 @@ impl Step for SubscribeStep {
         if self.missing().await?.is_empty() && continuity::is_attached(cx, &self.0)? {
             return Ok(Probe::Done(self.verify(cx).await?));
         }
-        upstream::identify(self.node()?, self.publisher()?).await?;
+        self.identify().await?;
         Ok(Probe::Ready)
     }
 
@@ -297,8 +307,8 @@ impl Step for SubscribeStep {
             .with_hint("Retry the operation."));
         }
         // Where clients write, a transaction that is older than the subscription may add a table at any time.
-        // Those tables are added when this cluster becomes the subscriber.
-        if fence::is_fenced(node).await? {
+        // Those tables are added when this cluster becomes the subscriber. A remote subscriber gets new tables later.
+        if !node.is_remote() && fence::is_fenced(node).await? {
             for slot in &self.0.slots {
                 let session = sql::connect(node, &slot.database).await?;
                 let found = relations::own_differences(&session, &self.0.subscription).await?;

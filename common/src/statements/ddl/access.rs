@@ -1,10 +1,14 @@
 //! The variants of the installed SQL for operations with a remote node.
 
 /// The scripts that both clusters add to the common ones. They may replace functions.
-const WITH_REMOTE: &[&str] = &[include_str!("remote/publisher.sql"), include_str!("remote/subscriber.sql")];
+const WITH_REMOTE: &[&str] = &[
+    include_str!("remote/publisher.sql"),
+    include_str!("remote/subscriber.sql"),
+    include_str!("remote/resync.sql"),
+];
 
 /// The scripts that a remote node adds to those.
-const RESTRICTED: &[&str] = &[include_str!("remote/restricted.sql")];
+const RESTRICTED: &[&str] = &[include_str!("remote/restricted.sql"), include_str!("remote/subscribe.sql")];
 
 /// What only a superuser may write, and what a remote node gets instead.
 ///

@@ -109,7 +109,7 @@ BEGIN
   IF NOT FOUND OR EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN NULL; END IF;
   UPDATE {schema}.ddl SET outcome = 'done' WHERE id = gap.id;
   -- The comparisons have covered the conflicts that the server has counted.
-  IF current_setting('server_version_num')::int >= 180000 THEN
+  IF {schema}.major() >= 18 AND has_function_privilege(to_regproc('pg_stat_reset_subscription_stats'), 'EXECUTE') THEN
     PERFORM pg_stat_reset_subscription_stats({schema}.subscription());
   END IF;
   RETURN ARRAY(

@@ -121,7 +121,7 @@ RETURNS TABLE (key text, statement text) LANGUAGE sql STABLE {portable} AS $$
   FROM (SELECT NULL::pg_node_tree AS prqual, NULL::int2vector AS prattrs) AS absent,
     LATERAL (SELECT prpubid, prqual, prattrs FROM pg_publication_rel WHERE prrelid = id) AS member
     JOIN pg_publication p ON p.oid = prpubid
-  WHERE pubname NOT IN ({subscriptions}) AND NOT puballtables
+  WHERE pubname NOT IN ({subscriptions}, {schema_name} || '_list') AND NOT puballtables
 $$;
 
 -- Everything else about a relation. Parts are created in the order of their `stage`, and removed in the opposite order.
@@ -389,7 +389,9 @@ LANGUAGE sql STABLE {portable} AS $$
     FROM r,
       (
         SELECT 'TRIGGER', tgname, tgenabled, @triggerdef(oid), tgqual IS NOT NULL
-        FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
+        FROM pg_trigger
+        WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
+          AND NOT (tgname = 'pgleap_fence' AND {schema}.has_remote())
         UNION ALL
         SELECT 'RULE', rulename, ev_enabled, rtrim(pg_get_ruledef(oid), ';'), true
         FROM pg_rewrite WHERE ev_class = id AND rulename <> '_RETURN'
@@ -507,6 +509,15 @@ CREATE FUNCTION {schema}.run_part(part jsonb) RETURNS void LANGUAGE plpgsql AS $
 BEGIN
   IF part ->> 'role' IS NULL THEN EXECUTE part ->> 'statement';
   ELSE PERFORM {schema}.run_as((part ->> 'role')::name, part ->> 'statement', '{"search_path": "pg_catalog"}'); END IF;
+  -- See `screen_part`.
+  IF part ? 'validated' THEN
+    PERFORM {schema}.declare_valid((part #>> '{validated,0}')::regclass, (parse_ident(part #>> '{validated,1}'))[1]);
+  END IF;
+END $$;
+
+CREATE FUNCTION {schema}.give_relation(id oid, owner text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.give('TABLE ' || id::regclass, relnamespace::regnamespace::text, owner) FROM pg_class WHERE oid = id;
 END $$;
 
 -- Makes the relations as their definitions say. Before the copy, it empties the tables and leaves the late parts out.
@@ -539,6 +550,7 @@ DECLARE
   );
   one record;
 BEGIN
+  IF {schema}.has_remote() THEN definitions := {schema}.screen_definitions(definitions); END IF;
   PERFORM {schema}.set_muted(false);
   IF before_copy THEN PERFORM {schema}.drop_misshapen(definitions); END IF;
   FOR definition IN SELECT * FROM jsonb_array_elements(definitions) LOOP
@@ -550,7 +562,7 @@ BEGIN
     ELSIF before_copy AND definition ->> 'kind' = 'r' THEN
       PERFORM {schema}.restore_checks(id, {schema}.empty_without_checks(id, false));
     END IF;
-    EXECUTE format('ALTER TABLE %s OWNER TO %I', id::regclass, definition ->> 'owner');
+    PERFORM {schema}.give_relation(id, definition ->> 'owner');
     -- Before it inherits them. A new partition takes its parent's names, as with PARTITION OF.
     PERFORM {schema}.rename_not_null(id, {schema}.not_null_names({schema}.relation(definition #> '{ancestors,0}'))
       || (not_null_names -> (definition ->> 'name')));

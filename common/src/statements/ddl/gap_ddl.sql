@@ -35,7 +35,10 @@ BEGIN
     SELECT jsonb_build_object(
       'token', gap -> 'token',
       'span', CASE WHEN NOT gap ? 'checked' THEN gap -> 'span' END,
-      'slot', (SELECT subslotname FROM pg_subscription WHERE oid = {schema}.subscription()),
+      'slot', (
+        SELECT subslotname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+        WHERE subname IN ({subscriptions}) AND datname = current_database() LIMIT 1
+      ),
       'known', coalesce(jsonb_object_agg(id, outcome IS NOT NULL AND facts ? 'lsn'), '{}'),
       'after', CASE count(*) WHEN most THEN min(at) ELSE '-infinity' END)
     FROM (

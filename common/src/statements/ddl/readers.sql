@@ -96,7 +96,10 @@ CREATE FUNCTION {schema}.waiting_readers(steps text[]) RETURNS oid[] LANGUAGE pl
 BEGIN
   RETURN ARRAY(
     WITH RECURSIVE incomplete(id) AS (
-      SELECT relation FROM {schema}.tasks() WHERE step = ANY (steps)
+      -- A table that has its rows may stay in step `copying` until a restricted server's initial copy ends.
+      SELECT relation FROM {schema}.tasks()
+      WHERE step = ANY (steps)
+        AND CASE WHEN step = 'copying' AND {schema}.is_seeding() THEN {schema}.is_copying(relation) ELSE true END
       EXCEPT
       SELECT unnest({schema}.with_descendants(above))
       FROM (

@@ -217,7 +217,7 @@ BEGIN
         OR key ^@ 'constraint ' AND role IS NOT NULL
       ORDER BY stage DESC
     ));
-    EXECUTE format('ALTER TABLE %s OWNER TO %I', id::regclass, definition ->> 'owner');
+    PERFORM {schema}.give_relation(id, definition ->> 'owner');
     PERFORM {schema}.alter_columns(id, definition, definitions, converts);
   END LOOP;
 END $$;

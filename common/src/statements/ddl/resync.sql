@@ -9,7 +9,8 @@
 --             comparing  The agent has to compare its rows.
 --             abandoned  The slot of a copy that was stopped has to be dropped.
 --             unloaded   During the initial copy: the table's changes are skipped, and the agent has to copy its rows.
---             loaded     The agent has copied them, and the apply worker has yet to reach their snapshot.
+--             loaded     The agent has copied them, and the apply worker has yet to reach their snapshot. On a
+--                        restricted server (remote/subscribe.sql), a table synchronization worker copies them.
 --   COMPARE   comparing  A statement has rewritten the table, and the agent has to compare its rows.
 --
 -- The `token` changes with each step, so that late answers are ignored.
@@ -32,7 +33,7 @@ END $$;
 CREATE FUNCTION {schema}.is_seeding() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
   IF to_regnamespace('{copy}') IS NULL THEN RETURN false; END IF;
-  RETURN (SELECT nspowner = 10 FROM pg_namespace WHERE oid = to_regnamespace('{copy}'));
+  RETURN (SELECT nspowner = {schema}.administrator() FROM pg_namespace WHERE oid = to_regnamespace('{copy}'));
 END $$;
 
 -- Whether a table other than these may lack rows or keys.
@@ -92,6 +93,15 @@ BEGIN
   );
 END $$;
 
+CREATE FUNCTION {schema}.subscribed() RETURNS TABLE (relation oid, state "char") LANGUAGE sql STABLE AS $$
+  SELECT srrelid, srsubstate FROM pg_subscription_rel WHERE srsubid = (SELECT {schema}.subscription())
+$$;
+
+-- Whether any of them is.
+CREATE FUNCTION {schema}.is_subscribed(tables oid[]) RETURNS boolean LANGUAGE sql STABLE AS $$
+  SELECT EXISTS (SELECT FROM {schema}.subscribed() WHERE relation = ANY (tables))
+$$;
+
 -- The name that PostgreSQL gives the slot of a table's copy, from version 14 on. Earlier slots are temporary.
 CREATE FUNCTION {schema}.sync_slot(of_table text) RETURNS text LANGUAGE sql STABLE AS $$
   SELECT format('pg_%s_sync_%s_%s', {schema}.subscription(), of_table, system_identifier) FROM pg_control_system()
@@ -104,8 +114,19 @@ $$;
 -- Whether a table's rows are being copied, or the copy catches up.
 CREATE FUNCTION {schema}.is_copying(of_table oid) RETURNS boolean LANGUAGE sql STABLE AS $$
   SELECT EXISTS (
-    SELECT FROM pg_subscription_rel WHERE srsubid = {schema}.subscription() AND srrelid = of_table AND srsubstate <> 'r'
-  )
+    SELECT FROM pg_subscription_rel
+    WHERE srsubid = (SELECT {schema}.subscription()) AND srrelid = of_table AND srsubstate <> 'r'
+  ) OR {schema}.is_restricted()
+    AND EXISTS (SELECT FROM {schema}.tasks() WHERE relation = of_table AND facts ->> 'load' = 'joining')
+$$;
+
+-- Has the slot of a table's copy dropped. On a restricted server, the table leaves the subscription first.
+CREATE FUNCTION {schema}.abandon_copy(of_table oid) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.set_task(NULL, 'RESYNC', 'abandoned',
+    jsonb_build_object('slot', {schema}.sync_slot(of_table::text)) || CASE
+      WHEN {schema}.is_restricted() THEN jsonb_build_object('leaving', of_table)
+      ELSE jsonb_build_object('origin', {schema}.sync_origin(of_table))
+    END)
 $$;
 
 -- Has the changes of a table and its descendants skipped from now on, and stops their copies.
@@ -120,11 +141,10 @@ BEGIN
     IF {schema}.is_copying(id) THEN
       PERFORM pg_terminate_backend(pid) FROM pg_stat_subscription WHERE subid = {schema}.subscription() AND relid = id;
       PERFORM pg_terminate_backend(pid) FROM {schema}.loaders(id) AS pid;
-      PERFORM {schema}.set_task(NULL, 'RESYNC', 'abandoned',
-        jsonb_build_object('slot', {schema}.sync_slot(id::text), 'origin', {schema}.sync_origin(id)));
+      PERFORM {schema}.abandon_copy(id);
     END IF;
-    PERFORM {schema}.subscribe(ARRAY[id], '{}'),
-      {schema}.set_task(id, 'RESYNC', 'stale', CASE id WHEN root THEN more ELSE '{}' END);
+    PERFORM {schema}.subscribe(ARRAY[id], '{}') WHERE NOT {schema}.is_restricted();
+    PERFORM {schema}.set_task(id, 'RESYNC', 'stale', CASE id WHEN root THEN more ELSE '{}' END);
   END LOOP;
 END $$;
 
@@ -159,6 +179,7 @@ DECLARE
   outline jsonb;
   of_table oid;
 BEGIN
+  IF {schema}.is_restricted() THEN PERFORM {schema}.name_after_restart(outlines); END IF;
   -- Parents come first. A missing partition would otherwise be attached to a parent that has yet to be repaired.
   FOR outline IN SELECT o FROM jsonb_array_elements(outlines) WITH ORDINALITY AS e(o, at)
     ORDER BY jsonb_array_length(nullif(o -> 'ancestors', 'null')) NULLS FIRST, at
@@ -208,7 +229,11 @@ END $$;
 -- PostgreSQL refuses to drop a table that is being copied.
 CREATE FUNCTION {schema}.before_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF {schema}.is_seeding() THEN PERFORM {copy}.before_replay(facts); END IF;
+  IF {schema}.is_restricted() THEN
+    PERFORM {schema}.wait_until_droppable(facts -> 'dropped') WHERE facts -> 'dropped' <> '{}';
+  ELSIF {schema}.is_seeding() THEN
+    PERFORM {copy}.before_replay(facts);
+  END IF;
   PERFORM {schema}.make_stale(t.relation)
   FROM {schema}.tasks() AS t
   WHERE CASE t.step
@@ -220,20 +245,24 @@ END $$;
 -- a table that the replay has altered starts again.
 CREATE FUNCTION {schema}.after_replay(facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF {schema}.is_seeding() THEN PERFORM {copy}.after_replay(facts); END IF;
+  IF {schema}.is_seeding() AND NOT {schema}.is_restricted() THEN PERFORM {copy}.after_replay(facts); END IF;
   PERFORM {schema}.set_task(id, 'COMPARE', 'comparing')
   FROM jsonb_array_elements(coalesce(facts -> 'empty', facts -> 'rewritten')) AS name, {schema}.relation(name) AS id
   WHERE id IS NOT NULL AND NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.relation = id.id AND t.tag = 'RESYNC');
   PERFORM {schema}.compare_local(
     ARRAY(SELECT {schema}.relation(name) FROM jsonb_array_elements(facts -> 'converted') AS name), false)
   WHERE facts ? 'converted';
-  IF NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step IN ('stale', 'copying')) THEN RETURN; END IF;
+  IF NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step IN ('stale', 'copying', 'loaded')) THEN
+    RETURN;
+  END IF;
   PERFORM {schema}.make_stale(t.relation)
   FROM {schema}.tasks() AS t
-  WHERE t.step = 'copying' AND {schema}.is_copying(t.relation)
-    AND t.relation IN (
-      SELECT l.relation FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode = 'AccessExclusiveLock'
-    );
+  WHERE (t.step = 'copying' OR t.step = 'loaded' AND {schema}.is_restricted())
+    AND CASE
+      WHEN t.relation IN (
+        SELECT l.relation FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode = 'AccessExclusiveLock'
+      ) THEN {schema}.is_copying(t.relation)
+    END;
   PERFORM {schema}.add_columns(t.relation, o -> 'columns')
   FROM {schema}.tasks() AS t
     JOIN pg_class c ON c.oid = t.relation,
@@ -247,7 +276,11 @@ END $$;
 CREATE FUNCTION {schema}.quote_in_copies(everything boolean) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   EXECUTE format('ALTER ROLE %s IN DATABASE %I %s',
-    (SELECT subowner::regrole FROM pg_subscription WHERE oid = {schema}.subscription()), current_database(),
+    (
+      SELECT subowner::regrole FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+      WHERE subname IN ({subscriptions}) AND datname = current_database() LIMIT 1
+    ),
+    current_database(),
     CASE WHEN everything THEN 'SET quote_all_identifiers = on' ELSE 'RESET quote_all_identifiers' END);
 END $$;
 
@@ -304,13 +337,13 @@ BEGIN
     ORDER BY is_pending LIMIT 1;
     IF NOT kept.is_pending THEN
       RAISE 'the rows of % have not been saved', kept.name;
-    ELSIF FOUND THEN
+    ELSIF FOUND OR {schema}.is_restricted() AND {schema}.is_subscribed(ids) THEN
       PERFORM {schema}.set_task(task.relation, 'RESYNC', 'stale');
       RETURN;
     END IF;
     PERFORM {schema}.establish_marked({schema}.keep_maintenance(answer, task.facts), true);
     ids := ARRAY(SELECT {schema}.relation(d -> 'name') FROM jsonb_array_elements(tables) AS d);
-    IF {schema}.is_seeding() THEN
+    IF {schema}.is_seeding() AND NOT {schema}.is_restricted() THEN
       PERFORM {copy}.copy_again(ids, answer -> 'definitions');
       RETURN;
     END IF;
@@ -320,10 +353,13 @@ BEGIN
     UPDATE {schema}.ddl d SET facts = d.facts || jsonb_build_object('discarded', discarded)
     FROM {schema}.tasks() AS t, {schema}.take('discarded', NULL) AS discarded
     WHERE d.id = t.id AND t.relation = ids[1] AND discarded IS NOT NULL;
+    UPDATE {schema}.ddl d SET facts = d.facts || '{"load": "joining"}' FROM {schema}.tasks() AS t
+    WHERE {schema}.is_restricted() AND d.id = t.id AND t.relation IN (SELECT unnest({schema}.logged(ids)));
     PERFORM {schema}.track(ids), {schema}.add_equality(ids);
     PERFORM {schema}.quote_in_copies(true)
     FROM jsonb_array_elements_text(answer -> 'keywords') AS word
     WHERE quote_ident(word) = word LIMIT 1;
+    IF {schema}.is_restricted() THEN RETURN; END IF;
     -- In this state, the worker first drops a slot that an earlier copy has left.
     UPDATE pg_subscription_rel SET srsubstate = 'd', srsublsn = coalesce(srsublsn, '0/0')
     FROM jsonb_array_elements(tables) AS d
@@ -398,6 +434,10 @@ BEGIN
       SELECT pid FROM pg_stat_subscription WHERE subid = apply.subid AND relid IS NOT NULL
       UNION ALL SELECT {schema}.loaders(NULL)
     );
+  IF {schema}.is_restricted() THEN
+    PERFORM {schema}.drop_foreign_keys();
+    RETURN;
+  END IF;
   PERFORM {schema}.drop_unused_load_origins(), {schema}.drop_foreign_keys();
   FOR task IN
     SELECT t.*, r.srsubstate
@@ -442,10 +482,12 @@ LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
 DECLARE
   task record;
   readers oid[];
+  is_restricted boolean := {schema}.is_restricted();
+  incomplete text[] := CASE WHEN is_restricted THEN '{stale, copying, unloaded, loaded}' ELSE '{stale, copying}' END;
 BEGIN
   IF NOT {schema}.is_subscriber() OR NOT EXISTS (SELECT FROM {schema}.tasks()) THEN RETURN; END IF;
   PERFORM {schema}.supervise_copies();
-  readers := (SELECT {schema}.waiting_readers('{stale, copying}') FROM {schema}.tasks() WHERE step = 'stale' LIMIT 1);
+  readers := (SELECT {schema}.waiting_readers(incomplete) FROM {schema}.tasks() WHERE step = 'stale' LIMIT 1);
   FOR task IN
     SELECT t.*, d.outcome, {schema}.names(ARRAY[t.relation]) -> 0 AS name
     FROM {schema}.tasks() AS t JOIN {schema}.ddl d USING (id)
@@ -457,8 +499,14 @@ BEGIN
     action := 'wait';
     IF NOT task.is_pending THEN
       SELECT 'failed', substr(task.outcome, length('failed: ') + 1) INTO action, argument;
+    ELSIF is_restricted AND task.step IN ('abandoned', 'stale')
+      AND {schema}.is_subscribed(ARRAY[task.relation, (task.facts ->> 'leaving')::oid])
+    THEN
+      argument := 'waiting to be removed from the subscription';
     ELSIF task.step = 'abandoned' THEN
-      PERFORM pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = task.facts ->> 'origin';
+      IF task.facts ? 'origin' THEN
+        PERFORM pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = task.facts ->> 'origin';
+      END IF;
       SELECT 'drop', task.facts ->> 'slot' INTO action, argument;
     ELSIF task.step = 'comparing' THEN
       SELECT 'compare', NULL INTO action, argument;
@@ -475,7 +523,7 @@ BEGIN
         ELSE 'waiting for a table synchronization worker'
       END;
     -- The table is about to be emptied.
-    ELSIF task.step = 'stale'
+    ELSIF task.step = 'stale' AND NOT task.facts ? 'is_new'
       AND (task.facts ->> 'begun')::timestamptz BETWEEN now() - interval '3 s' AND clock_timestamp()
     THEN
       argument := 'waiting for the load balancers to send reads elsewhere';
@@ -505,13 +553,16 @@ BEGIN
       argument := 'waiting for its parent or its partitions';
     ELSIF task.step = 'stale' AND task.relation = ANY (readers) THEN
       argument := 'waiting for the tables that its functions read';
+    -- Its foreign keys will be validated.
+    ELSIF task.step = 'copying' AND EXISTS (SELECT FROM {schema}.tasks() WHERE step IN ('unloaded', 'loaded')) THEN
+      argument := 'waiting for the initial copy of the other tables';
     ELSE
       action := 'ask';
       argument := jsonb_build_object(
         'token', token,
         'name', task.name,
         'step', task.step,
-        'seeding', {schema}.is_seeding(),
+        'seeding', {schema}.is_seeding() AND NOT is_restricted,
         'slots', {schema}.sync_slot('%'),
         'unpopulated', {schema}.names(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm' AND NOT relispopulated)),
         'last', NOT EXISTS (

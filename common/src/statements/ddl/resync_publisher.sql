@@ -40,15 +40,21 @@ CREATE FUNCTION {schema}.find_tables(pattern text) RETURNS jsonb LANGUAGE sql ST
 $$;
 
 -- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal. The subscriber may lack
--- the object.
+-- the object. With a remote node, the clusters have different administrators, so the subscriber uses its owner.
 CREATE FUNCTION {schema}.run_on_both(statement text, facts jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE object text[] := regexp_match(statement, '^\w+ \w+ ON (SCHEMA )?((?:"[^"]*"|[^" ])+)');
 BEGIN
   EXECUTE statement;
   PERFORM {schema}.send(split_part(statement, ' ', 1),
     format('DO %L',
       format('BEGIN %s; EXCEPTION WHEN undefined_table OR undefined_object OR invalid_schema_name THEN NULL; END',
         statement)),
-    '{}', facts || '{"unverified": true}', NULL);
+    '{}', facts || '{"unverified": true}', NULL,
+    CASE
+      WHEN NOT {schema}.has_remote() THEN current_user
+      WHEN object[1] IS NULL THEN {schema}.owner('pg_class'::regclass, object[2]::regclass)
+      ELSE {schema}.owner('pg_namespace'::regclass, object[2]::regnamespace)
+    END);
 END $$;
 
 -- Lets the subscription's login read the tables, which it can decode anyway.
@@ -64,6 +70,7 @@ BEGIN
   IF EXISTS (
     SELECT FROM pg_class, pg_roles
     WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)
+      AND (relforcerowsecurity OR NOT pg_has_role(login, relowner, 'USAGE'))
   ) THEN
     RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS',
       quote_ident(login);

@@ -89,6 +89,7 @@ CREATE OR REPLACE FUNCTION {schema}.list(tables oid[]) RETURNS void LANGUAGE sql
 $$;
 
 CREATE OR REPLACE FUNCTION {schema}.unlist(of_table oid) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.leave_list(of_table);
   SELECT {schema}.alter_publication('DROP', ARRAY[of_table])
   FROM pg_publication_rel WHERE prrelid = of_table AND prpubid = {schema}.publication()
 $$;

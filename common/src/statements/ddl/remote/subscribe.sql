@@ -1,38 +1,12 @@
--- Changes the tables of the operation's subscription. docs/design/remote-subscriptions.md explains it.
+-- For a remote node: changes the tables of the subscription. docs/design/remote-subscriptions.md explains it.
 --
--- A superuser writes pg_subscription_rel. On a restricted server, tasks say what has to change, and the agent refreshes
--- the subscription against its own server, where a publication lists the wanted tables.
+-- Tasks say what has to change, and the agent refreshes the subscription against its own server, where a publication
+-- lists the wanted tables.
 --
 --   task                                        table
 --   in step `stale` or `unloaded`               has to leave
 --   in step `abandoned`, with fact `leaving`    has to leave, and cannot join until its slot is dropped
 --   whose fact `load` is `joining`              is empty and has to join, upon which PostgreSQL copies it
-
--- Subscribes to these tables from this transaction on, which REFRESH PUBLICATION cannot do. On the publisher the
--- subscription is disabled, and has to know the tables when it is enabled.
-CREATE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-  subscription oid := {schema}.subscription();
-  streams oid[] := ARRAY(SELECT id FROM {schema}.streams() WHERE {schema}.is_split()) || subscription;
-BEGIN
-  IF {schema}.is_restricted() THEN
-    PERFORM {schema}.subscribe_later(tables, wanted);
-    RETURN;
-  END IF;
-  DELETE FROM pg_subscription_rel WHERE srrelid = ANY (tables) AND srrelid <> ALL (wanted) AND srsubid = ANY (streams);
-  INSERT INTO pg_subscription_rel (srsubid, srrelid, srsubstate, srsublsn)
-  SELECT subscription, t, 'r', '0/0' FROM unnest(wanted) AS t
-  WHERE subscription IS NOT NULL AND NOT streams && ARRAY(SELECT srsubid FROM pg_subscription_rel WHERE srrelid = t)
-    AND t NOT IN (SELECT relation FROM {schema}.tasks() WHERE step IN ('stale', 'unloaded'));
-END $$;
-
-CREATE FUNCTION {schema}.subscribed() RETURNS TABLE (relation oid, state "char") LANGUAGE sql STABLE AS $$
-  SELECT srrelid, srsubstate FROM pg_subscription_rel WHERE srsubid = (SELECT {schema}.subscription())
-$$;
-
-CREATE FUNCTION {schema}.is_subscribed(of_table oid) RETURNS boolean LANGUAGE sql STABLE AS $$
-  SELECT EXISTS (SELECT FROM {schema}.subscribed() WHERE relation = of_table)
-$$;
 
 CREATE FUNCTION {schema}.unwanted() RETURNS SETOF oid LANGUAGE sql STABLE AS $$
   SELECT coalesce(relation, (facts ->> 'leaving')::oid)
@@ -41,22 +15,22 @@ $$;
 
 -- A table that a replay adds misses its next changes, so it is resynchronized. A worker can outlast its subscription's
 -- flag, and the agent replays the statements of a gap.
-CREATE FUNCTION {schema}.subscribe_later(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {schema}.subscribe(tables oid[], wanted oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE one oid;
 BEGIN
   IF NOT EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid() AND subname IN ({subscriptions}))
-    AND ({schema}.is_subscriber() AND current_setting('pgleap.applying', true) = 'on') IS NOT TRUE
+    AND ({schema}.is_subscriber() AND {schema}.is_replay()) IS NOT TRUE
   THEN
     RETURN;
   END IF;
   FOREACH one IN ARRAY tables LOOP
-    IF {schema}.is_subscribed(one) AND one NOT IN (SELECT {schema}.unwanted()) THEN
+    IF {schema}.is_subscribed(ARRAY[one]) AND one NOT IN (SELECT {schema}.unwanted()) THEN
       PERFORM {schema}.abandon_copy(one) WHERE one <> ALL (wanted);
     ELSIF one = ANY (wanted) AND NOT EXISTS (
       SELECT FROM {schema}.tasks()
       WHERE relation = one AND (step IN ('stale', 'unloaded') OR facts ->> 'load' = 'joining')
     ) THEN
-      PERFORM {schema}.set_task(one, 'RESYNC', 'stale');
+      PERFORM {schema}.set_task(one, 'RESYNC', 'stale', '{"is_new": true}');
     END IF;
   END LOOP;
 END $$;
@@ -92,8 +66,8 @@ $$;
 -- A table in a publication cannot become unlogged.
 CREATE FUNCTION {schema}.leave_list(of_table oid) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  PERFORM {schema}.run_parts(ARRAY[jsonb_build_object('statement',
-    format('ALTER PUBLICATION %I DROP TABLE ONLY %s', {schema_name} || '_list', of_table::regclass))])
+  PERFORM {schema}.run_internal(
+    format('ALTER PUBLICATION %I DROP TABLE ONLY %s', {schema_name} || '_list', of_table::regclass))
   FROM {schema}.refresh_list() AS listed WHERE listed = of_table;
 END $$;
 
@@ -146,8 +120,30 @@ EXCEPTION WHEN OTHERS OR query_canceled THEN
   RAISE USING ERRCODE = SQLSTATE, MESSAGE = SQLERRM;
 END $$;
 
--- PostgreSQL refuses to drop a table that is not ready, and only the agent can remove it from the subscription. Nothing
--- that the apply worker writes would be committed, so it names the tables with advisory locks.
+-- Asks the agent to remove tables from the subscription. The worker's transaction may fail until then, so it names them
+-- with advisory locks, and gives the agent time to see those.
+CREATE FUNCTION {schema}.name_tables(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM pg_try_advisory_xact_lock_shared('{schema}.ddl'::regclass::int, t::int) FROM unnest(tables) AS t;
+  IF FOUND THEN PERFORM pg_sleep(3); END IF;
+END $$;
+
+CREATE FUNCTION {schema}.release_named_tables() RETURNS void LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
+DECLARE worker record;
+BEGIN
+  FOR worker IN
+    SELECT pid, array_agg(objid) AS tables FROM pg_stat_subscription JOIN pg_locks USING (pid)
+    WHERE subid = (SELECT {schema}.subscription()) AND locktype = 'advisory' AND classid = '{schema}.ddl'::regclass
+    GROUP BY pid
+  LOOP
+    PERFORM pg_terminate_backend(worker.pid);
+    PERFORM {schema}.make_stale(relation)
+    FROM {schema}.subscribed() JOIN pg_class c ON c.oid = relation JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relation = ANY (worker.tables) AND {schema}.is_replicated(nspname) AND NOT {schema}.is_stale(relation);
+  END LOOP;
+END $$;
+
+-- PostgreSQL refuses to drop a table that is not ready.
 CREATE FUNCTION {schema}.wait_until_droppable(dropped jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   tables oid[] := ARRAY(
@@ -156,30 +152,29 @@ DECLARE
   );
 BEGIN
   IF tables = '{}' THEN RETURN; END IF;
-  PERFORM pg_try_advisory_xact_lock_shared('{schema}.ddl'::regclass::int, t::int) FROM unnest(tables) AS t;
-  PERFORM pg_sleep(5);
+  PERFORM {schema}.name_tables(ARRAY(SELECT unnest(tables) EXCEPT SELECT {schema}.unwanted()));
   RAISE lock_not_available USING MESSAGE = format('pgleap: waiting to stop the copy of table %s', tables[1]::regclass),
     HINT = 'The agent of this node must be running.';
 END $$;
 
-CREATE FUNCTION {schema}.make_droppable() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE worker record;
+-- The rest of this transaction is still applied to the tables that become stale, and may not fit them. A worker that
+-- has just started may have failed for that reason.
+CREATE FUNCTION {schema}.name_after_restart(outlines jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  FOR worker IN
-    SELECT pid, array_agg(objid) AS tables FROM pg_stat_subscription JOIN pg_locks USING (pid)
-    WHERE subid = {schema}.subscription() AND locktype = 'advisory' AND classid = '{schema}.ddl'::regclass
-    GROUP BY pid
-  LOOP
-    PERFORM pg_terminate_backend(worker.pid);
-    PERFORM {schema}.make_stale(relation) FROM {schema}.tasks()
-    WHERE relation = ANY (worker.tables) AND step IN ('copying', 'loaded');
-  END LOOP;
+  PERFORM {schema}.name_tables(ARRAY(
+    SELECT unnest({schema}.with_descendants({schema}.relation(o -> 'name'))) FROM jsonb_array_elements(outlines) AS o
+    INTERSECT SELECT relation FROM {schema}.subscribed()
+    EXCEPT SELECT {schema}.unwanted()
+  ))
+  FROM pg_stat_subscription JOIN pg_stat_activity USING (pid)
+  WHERE pid = pg_backend_pid() AND backend_start > now() - interval '1 min';
 END $$;
 
 -- Notices copies that keep failing, which no view shows for a single table. A table gets a strike for each further
 -- worker, and for each retry interval in which it should have had one. The initial copy falls back to a
--- resynchronization, which removes more of what can be in the way.
-CREATE FUNCTION {schema}.count_strikes() RETURNS void LANGUAGE plpgsql AS $$
+-- resynchronization, which removes more of what can be in the way. Returns the tasks for `give_up_copy`.
+CREATE FUNCTION {schema}.count_strikes() RETURNS TABLE (token text, of_table oid)
+LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
 DECLARE
   max_strikes constant int := 6;
   subscription constant oid := {schema}.subscription();
@@ -193,7 +188,7 @@ BEGIN
     AND (backend_xid IS NULL OR latest_end_time > now() - interval '1 s');
   IF NOT FOUND THEN RETURN; END IF;
   FOR task IN
-    SELECT t.*, pid, coalesce((facts ->> 'strikes')::int, 0)
+    SELECT t.*, state, pid, coalesce((facts ->> 'strikes')::int, 0)
       + (coalesce(pid::text <> facts ->> 'worker',
           pid IS NULL AND workers = 0 AND (state <> 'i' OR facts ->> 'ready' = ready::text), false))::int AS strikes
     FROM {schema}.tasks() AS t
@@ -208,8 +203,23 @@ BEGIN
       jsonb_build_object('strikes', task.strikes, 'worker', task.pid, 'ready', ready, 'observed', now()))
     WHERE id = task.id AND facts -> 'token' = task.facts -> 'token';
     CONTINUE WHEN NOT FOUND OR task.strikes < max_strikes;
-    PERFORM {schema}.make_stale(task.relation);
-    PERFORM {schema}.fail_task(task.id, 'the copy of its rows keeps failing; see the server log of the subscriber')
-    WHERE task.step = 'copying';
+    token := task.facts ->> 'token';
+    of_table := task.relation;
+    -- Catching up fails for good at changes of any table or column that the apply worker has dropped meanwhile.
+    IF task.step = 'loaded' OR task.state = 'f' AND NOT task.facts ? 'has_restarted' THEN
+      PERFORM {schema}.make_stale(of_table, '{"has_restarted": true}');
+    ELSIF task.state = 'f' THEN
+      PERFORM {schema}.give_up_copy(token, 'could not apply the changes made meanwhile; see the server log');
+    ELSE
+      RETURN NEXT;
+    END IF;
   END LOOP;
+END $$;
+
+CREATE FUNCTION {schema}.give_up_copy(token text, cause text)
+RETURNS void LANGUAGE plpgsql {settings} SET lock_timeout = '1s' AS $$
+BEGIN
+  PERFORM {schema}.make_stale(relation), {schema}.fail_task(id,
+    'the copy of its rows keeps failing' || coalesce(': ' || cause, '; see the server log of the subscriber'))
+  FROM {schema}.tasks() WHERE facts ->> 'token' = token;
 END $$;
