@@ -1,10 +1,11 @@
 //! Does for a subscription what the calls Abort and Follow would have done, if a failover prevented them or the
 //! promoted standby has not received their changes.
 
-use pgleap_common::statements::{self, schema_of};
+use pgleap_common::statements::schema_of;
 use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_postgres::subscriptions;
 use pgleap_proto::Lsn;
+use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::side::Side;
 use pgleap_proto::step::{DatabaseSlot, Failover};
 use pgleap_proto::traffic::SlotAt;
@@ -14,6 +15,7 @@ use super::slots;
 
 /// Gives a disabled subscription its slot name, and moves its origin to the latest decision. It stays disabled.
 pub(crate) async fn restore_subscription(
+    (node, publisher): (&Node, &Conninfo),
     session: &Session,
     name: &str,
     slot: &DatabaseSlot,
@@ -32,11 +34,11 @@ pub(crate) async fn restore_subscription(
         let side = if schema == name { Side::New } else { Side::Old };
         slots::record_sealed_in(session, schema, side.name(), position(&positions.delivered, slot)).await?;
         // The origin comes last, because it shows that the rest is done.
-        subscriptions::follow_all_tables(session, name).await?;
-        session
-            .batch_execute(&statements::advance_origin(name, &start.to_string()))
-            .await
-            .with_context(context)?;
+        if node.is_remote() {
+            subscriptions::redirect(session, name, publisher, slot).await?;
+        }
+        subscriptions::follow(node, (&publisher.host, publisher.port), session, name).await?;
+        subscriptions::advance(session, name, start).await?;
     }
     if found.slot.is_empty() {
         let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(&slot.slot));

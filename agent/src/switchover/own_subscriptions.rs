@@ -163,7 +163,13 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
     // The event trigger adds each new table to the subscription, unless the table's transaction is too old to
     // see the subscription. No such transaction is left on a fenced node.
     let publisher = required(&view.other().node, "node")?;
-    subscriptions::follow(view.node(), publisher, &database.session, view.subscription()).await?;
+    subscriptions::follow(
+        view.node(),
+        (&publisher.address, publisher.port),
+        &database.session,
+        view.subscription(),
+    )
+    .await?;
     // A fold may have exchanged the origin.
     let found = find(view, database).await?;
     name_slot(view, database).await?;

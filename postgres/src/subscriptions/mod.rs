@@ -245,12 +245,12 @@ pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
         .with_context(|| format!("could not add tables to subscription \"{name}\""))
 }
 
-/// As [`follow_all_tables`], on any node.
-pub async fn follow(node: &Node, publisher: &Node, session: &Session, name: &str) -> Result<()> {
+/// As [`follow_all_tables`], on any node. `publisher` is an address and a port.
+pub async fn follow(node: &Node, publisher: (&str, u32), session: &Session, name: &str) -> Result<()> {
     if !node.is_remote() {
         return follow_all_tables(session, name).await;
     }
-    Refresh { node, publisher: (&publisher.address, publisher.port), name, add: Add::All }.run(session).await
+    Refresh { node, publisher, name, add: Add::All }.run(session).await
 }
 
 /// Drops a subscription with its streams, and leaves their slots on the publisher alone. Succeeds if there is no such

@@ -82,7 +82,7 @@ impl Refresh<'_> {
                 .with_hint("This locks every table. Raise max_locks_per_transaction."));
         }
         let session = sql::connect(self.node, database).await?;
-        remote::check_reaches(&session, own, database).await.with_context(|| &context)?;
+        remote::check_reaches(&session, own, database).await.with_context(|| context.clone())?;
         // Concurrent DDL has no code of its own if it happens to the server's second connection.
         let is_passing = error.is_transient() || error.has_sqlstate(&SqlState::INTERNAL_ERROR);
         if is_passing { Ok(Some(error.context(context))) } else { Err(error.context(context)) }
@@ -101,7 +101,7 @@ impl Refresh<'_> {
     async fn change(&self, own: &Conninfo, database: &str) -> Result<()> {
         let (session, name, is_idle) =
             (sql::connect(self.node, database).await?, self.name, self.add == Add::All);
-        let failure = |error| StepError::from_error(&error);
+        let failure = |error: tokio_postgres::Error| StepError::from_error(&error);
         let (publisher, comment) = self.upstream(&session).await?;
         session.batch_execute(LIST_TIMEOUT).await.map_err(failure)?;
         let changes = format!("SELECT {}.list_changes($1)", ident(schema_of(name)));

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pgleap_common::statements::schema_of;
 use pgleap_host::pg::apply::ApplyWatch;
-use pgleap_postgres::Server;
 use pgleap_postgres::sql;
 use pgleap_proto::agent::resync_request::Call;
 use pgleap_proto::node::Node;
@@ -31,6 +30,12 @@ const MAX_NAMED_TABLES: usize = 20;
 
 const OF_DROPPED_TABLES: &str = "SELECT FROM {schema}.tasks() WHERE NOT is_pending AND NOT EXISTS (SELECT \
       FROM pg_class WHERE oid = relation)";
+
+/// Only the server log names the table at which a worker fails. When that of a remote node has failed for this long, all
+/// tables that the gap may have affected are resynchronized.
+const UNKNOWN_TABLE_DELAY: Duration = Duration::from_secs(30);
+const RESYNC_SUSPECTS: &str = "SELECT {schema}.make_stale(relation, jsonb_build_object('since', '0/0')) \
+    FROM {schema}.tasks() WHERE tag = 'COMPARE' AND (SELECT {schema}.needs_resync_after_gap(''))";
 
 /// What one round of a repair has achieved.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,6 +94,16 @@ impl Resync<'_> {
                 return Ok(Repair::Advanced);
             }
         }
+        let is_stuck = |state: &ApplyState| {
+            state.database == database && Duration::from_millis(state.failing_ms) > UNKNOWN_TABLE_DELAY
+        };
+        if node.is_remote() && workers.iter().any(is_stuck) && tasks.has_gap().await? {
+            // A publisher that is down would explain the failures.
+            self.call(&tasks, Call::FindTables(String::new())).await??;
+            if !tasks.query(RESYNC_SUSPECTS, &[]).await?.is_empty() {
+                return Ok(Repair::Advanced);
+            }
+        }
         Ok(if has_checked { Repair::Advanced } else { Repair::Waiting })
     }
 
@@ -133,9 +148,7 @@ impl Resync<'_> {
             let (session, mut watch) = (sql::connect_any(node).await?, ApplyWatch::default());
             for tasks in self.connect().await? {
                 while tasks.any().await? {
-                    let workers = watch
-                        .observe(&session, subscription, node.local_host()?.data_dir(), now_us())
-                        .await?;
+                    let workers = watch.observe_node(&session, subscription, node, now_us()).await?;
                     let is_stalled = |state: &&ApplyState| {
                         state.database == tasks.database
                             && (state.disabled || Duration::from_millis(state.failing_ms) > STALL_TIMEOUT)
@@ -157,7 +170,8 @@ impl Resync<'_> {
 
     /// Whether the agent has a statement to run beside replication. An apply worker that needs its result fails until then.
     pub async fn has_deferred_ddl(&self) -> Result<bool> {
-        let sql = "SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later' AND tag <> 'ALTER SYSTEM'";
+        let sql = "SELECT FROM {schema}.ddl WHERE outcome <> 'done' \
+            AND (outcome = 'later' AND tag <> 'ALTER SYSTEM' OR outcome = 'pending' AND tag = 'ALTER TYPE')";
         for tasks in self.connect().await? {
             if !tasks.query(sql, &[]).await?.is_empty() {
                 return Ok(true);
@@ -199,8 +213,7 @@ impl Resync<'_> {
             if open.is_empty() {
                 return Ok(());
             }
-            let workers =
-                watch.observe(&session, subscription, node.local_host()?.data_dir(), now_us()).await?;
+            let workers = watch.observe_node(&session, subscription, node, now_us()).await?;
             for database in &open {
                 match unless_locked(self.repair_gap(database, &workers).await)? {
                     None | Some(Repair::Waiting) => {}
@@ -241,7 +254,7 @@ pub(super) async fn with_gap(databases: &[Tasks]) -> Result<Vec<String>> {
 }
 
 /// `None` if the work has lost against the apply worker or a reader, and is to be repeated.
-fn unless_locked<T>(outcome: Result<T>) -> Result<Option<T>> {
+pub(super) fn unless_locked<T>(outcome: Result<T>) -> Result<Option<T>> {
     let states = [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
     match outcome {
         Err(error) if states.iter().any(|state| error.has_sqlstate(state)) => Ok(None),

@@ -9,6 +9,7 @@ pub mod maintenance;
 pub mod manual;
 pub mod publisher;
 mod release;
+mod remote;
 mod script;
 mod tasks;
 mod validation;
@@ -203,7 +204,8 @@ impl Resync<'_> {
 
     /// Makes the calls that are due in one database, and returns its tasks and the publisher's last refusal.
     async fn round(&self, tasks: &Tasks) -> Result<(Vec<Task>, Result<()>)> {
-        let mut called = Ok(());
+        let mut called =
+            gap::unless_locked(Box::pin(self.refresh(tasks)).await)?.flatten().map_or(Ok(()), Err);
         self.release(tasks, None).await?;
         let mut due = tasks.due().await?;
         self.record_events(tasks, None).await?;

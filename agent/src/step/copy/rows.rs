@@ -1,5 +1,7 @@
 //! Copies the databases one after the other, in waves, and shuts the server down with everything on disk.
 
+mod remote;
+
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
@@ -34,11 +36,19 @@ pub struct CopyRowsStep(pub LogicalCopy);
 #[async_trait]
 impl Step for CopyRowsStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        Request::of(cx, &self.0)?.probe(&[Stage::Initdb, Stage::Initialised, Stage::Copying])
+        let request = Request::of(cx, &self.0)?;
+        if request.node.is_remote() {
+            let is_done = request.persist(|| remote::is_done(&request)).await?;
+            return Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready });
+        }
+        request.probe(&[Stage::Initdb, Stage::Initialised, Stage::Copying])
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let request = Request::of(cx, &self.0)?;
+        if request.node.is_remote() {
+            return request.persist(|| remote::copy_all(&request)).await;
+        }
         let amounts: BTreeMap<String, Amount> =
             marker::read_file(&request.amounts_file())?.unwrap_or_default();
         let meter =
@@ -64,6 +74,10 @@ impl Step for CopyRowsStep {
 
     async fn undo(&self, cx: &Context) -> Result<()> {
         let request = Request::of(cx, &self.0)?;
+        // The undo of the earlier steps drops its subscriptions.
+        if request.node.is_remote() {
+            return Ok(());
+        }
         request.release_snapshots().await;
         request.kill().await
     }
@@ -170,8 +184,8 @@ impl Request<'_> {
         }
     }
 
-    async fn catch_up(&self, slot: &DatabaseSlot) -> Result<()> {
-        let step = CatchUpStep(CatchUp {
+    fn catch_up_step(&self, slot: &DatabaseSlot) -> CatchUpStep {
+        CatchUpStep(CatchUp {
             node: self.params.node.clone(),
             publisher: self.params.publisher.clone(),
             publication: self.cluster.tag.clone(),
@@ -179,8 +193,13 @@ impl Request<'_> {
             slots: vec![slot.clone()],
             publisher_node: self.primary.node.clone(),
             publisher_agent: self.primary.agent.clone(),
-        });
+        })
+    }
+
+    async fn catch_up(&self, slot: &DatabaseSlot) -> Result<()> {
         // The meter reports the progress.
-        step.between_waves(&Context { report: Reporter::default(), ..self.cx.clone() }).await
+        self.catch_up_step(slot)
+            .between_waves(&Context { report: Reporter::default(), ..self.cx.clone() })
+            .await
     }
 }

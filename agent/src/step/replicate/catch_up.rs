@@ -64,14 +64,14 @@ impl CatchUpStep {
         })
     }
 
-    fn replication(&self) -> Validate {
+    pub(in crate::step) fn replication(&self) -> Validate {
         let CatchUp { node, publisher_node, publisher_agent, subscription, slots, .. } = self.0.clone();
         Validate { node, publisher_node, publisher_agent, subscription, slots, ..Validate::default() }
     }
 
     /// Returns the number of subscribed tables. Fails unless they are exactly the published ones and all
     /// ready.
-    async fn check_relations(&self) -> Result<u64> {
+    async fn check_relations(&self, cx: &Context) -> Result<u64> {
         let node = self.node()?;
         let mut relations = 0;
         for slot in &self.0.slots {
@@ -86,6 +86,10 @@ impl CatchUpStep {
                 if !lasting.again(relations::differences(&published, &subscribed)).await {
                     relations += subscribed.len() as u64;
                     break;
+                }
+                // It gets new tables only by a copy.
+                if node.is_remote() {
+                    Box::pin(resync(cx, &self.replication()).copy_all()).await?;
                 }
             }
             lasting.check(&slot.database)?;
@@ -176,7 +180,7 @@ impl CatchUpStep {
     }
 
     /// Takes a mark now, waits until every slot has passed it, and returns it.
-    async fn pass_mark(&self, cx: &Context) -> Result<Lsn> {
+    pub(in crate::step) async fn pass_mark(&self, cx: &Context) -> Result<Lsn> {
         let started = tokio::time::Instant::now();
         let log = ServerLog::from_now(self.node()?);
         let mut peer = self.peer(cx).await?;
@@ -212,6 +216,9 @@ impl CatchUpStep {
             if now.slots.iter().any(|slot| !slot.active) && resync(cx, &params).has_deferred_ddl().await? {
                 failures = self.failures().await?;
                 missing_worker.restart();
+            }
+            if self.node()?.is_remote() {
+                Box::pin(resync(cx, &params).unblock()).await?;
             }
             self.check_failures(&failures, &log).await?;
             match self.without_worker(&log).await? {
@@ -249,7 +256,7 @@ impl CatchUpStep {
 }
 
 /// Repairs gaps, and copies the tables whose DDL could not be replayed.
-fn resync<'a>(cx: &'a Context, params: &'a Validate) -> Resync<'a> {
+pub(in crate::step) fn resync<'a>(cx: &'a Context, params: &'a Validate) -> Resync<'a> {
     let compare = Compare { config: &cx.config, tls: &cx.tls, operation: &cx.operation, report: &cx.report };
     Resync { compare, params }
 }
@@ -307,7 +314,7 @@ impl Step for CatchUpStep {
         // A second mark proves that replication continues. It costs only what was written meanwhile.
         let mark = self.pass_mark(cx).await?;
         resync(cx, &self.replication()).copy_all().await?;
-        let relations = self.check_relations().await?;
+        let relations = self.check_relations(cx).await?;
         let caught_up = CaughtUpOutput { mark_lsn: mark.0, relations };
         Ok(Output { kind: Some(output::Kind::CaughtUp(caught_up)) })
     }

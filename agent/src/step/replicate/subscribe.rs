@@ -272,7 +272,14 @@ impl Step for SubscribeStep {
             for slot in &self.0.slots {
                 let _held = fence::hold_subscriptions(self.node()?).await;
                 let session = sql::connect(self.node()?, &slot.database).await?;
-                switchover::restore_subscription(&session, &self.0.subscription, slot, failover).await?;
+                switchover::restore_subscription(
+                    (self.node()?, self.publisher()?),
+                    &session,
+                    &self.0.subscription,
+                    slot,
+                    failover,
+                )
+                .await?;
             }
             if failover.subscribes {
                 let _held = fence::hold(self.node()?).await;
