@@ -64,8 +64,14 @@ impl Instance {
             ..Remote::default()
         };
         let (address, port) = (server.address.clone(), server.port.into());
-        let node =
-            Node { address, port, major, superuser: LOGIN.into(), remote: Some(remote), ..Node::default() };
+        let node = Node {
+            address,
+            port,
+            major,
+            superuser: LOGIN.into(),
+            remote: Some(Box::new(remote)),
+            ..Node::default()
+        };
         readers::maintain(&node, || Ok(DATABASES.map(str::to_owned).into())).await?;
         Ok(Instance { cluster, node, base })
     }
