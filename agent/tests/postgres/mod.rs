@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use pgleap_proto::node::Node;
+use pgleap_proto::node::{Node, Remote};
 
 use crate::support::{as_ordinary_user, free_port};
 
@@ -72,6 +72,43 @@ impl Cluster {
         });
         cluster.start_with(configuration);
         cluster
+    }
+
+    /// Starts a simulated managed server. `node` and [`Cluster::sql`] use the provider's superuser, so pgleap must get
+    /// only [`Cluster::remote`].
+    pub fn managed(name: &str, major: u32, configuration: &str) -> Cluster {
+        let (mut cluster, _) = Cluster::allocate(name, major, &binaries(major));
+        cluster.node.superuser = "rdsadmin".into();
+        let libraries =
+            setup_variable("PGLEAP_PROVIDER").unwrap_or_else(|| panic!("run `make setup-managed`"));
+        let Node { bin_dir, data_dir, port, socket_dir, .. } = &cluster.node;
+        let mut create = as_ordinary_user("bash");
+        create.current_dir(socket_dir).args([
+            "-c",
+            include_str!("../../../tests/src/managed/instance.sh"),
+            "-",
+        ]);
+        create.arg(bin_dir).arg(format!("{libraries}/{major}.so")).arg(data_dir).arg("127.0.0.1");
+        succeeded("instance.sh", create.arg(port.to_string()).arg(socket_dir).output().unwrap());
+        let passfile = cluster.dir.path().join("pgpass");
+        std::fs::write(&passfile, "*:*:*:pgleap:login-secret\n").unwrap();
+        std::fs::set_permissions(passfile, std::fs::Permissions::from_mode(0o600)).unwrap();
+        cluster.start_with(configuration);
+        cluster
+    }
+
+    /// A [managed](Cluster::managed) server as pgleap sees it.
+    pub fn remote(&self) -> Node {
+        let [passfile, sslrootcert] = ["pgpass", "ca.crt"].map(|file| dir_text(self.dir.path(), file));
+        Node {
+            host: "here".into(),
+            address: "127.0.0.1".into(),
+            superuser: "pgleap".into(),
+            socket_dir: String::new(),
+            data_dir: String::new(),
+            remote: Some(Box::new(Remote { passfile, sslrootcert, ..Remote::default() })),
+            ..self.node.clone()
+        }
     }
 
     /// Also returns the name of the server's template. Each server of a test has another one, and so its own system
@@ -191,7 +228,10 @@ impl Cluster {
             .current_dir("/var/tmp")
             .env("PGHOST", &self.node.socket_dir)
             .env("PGPORT", self.node.port.to_string());
-        command.env("PGUSER", "postgres").env("LC_ALL", "C").env("PGOPTIONS", "");
+        command
+            .env("PGUSER", if self.node.superuser == "rdsadmin" { "rdsadmin" } else { "postgres" })
+            .env("LC_ALL", "C")
+            .env("PGOPTIONS", "");
         command
     }
 

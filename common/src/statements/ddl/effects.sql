@@ -290,7 +290,8 @@ BEGIN
   RETURN QUERY
     SELECT {schema}.key(tableoid, oid) || ': definition',
       {schema}.normalized(@triggerdef(oid)) || tgenabled::text, xmin, cmin, NULL
-    FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0;
+    FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
+      AND NOT ({schema}.has_remote() AND tgname ~ '^pgleap_');
   RETURN QUERY
     SELECT {schema}.key(tableoid, oid) || ': definition',
       concat_ws(' ', ev_type, ev_enabled, is_instead, {schema}.query_summary(pg_get_ruledef(oid), tableoid, oid, id)),

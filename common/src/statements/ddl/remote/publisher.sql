@@ -67,15 +67,16 @@ CREATE FUNCTION {schema}.check_relations(tag text, relations oid[]) RETURNS void
 BEGIN
   PERFORM {schema}.check_owners(tag, relations);
   PERFORM {schema}.refuse(tag, format(reason, c.oid::regclass), hint)
-  FROM pg_class c, LATERAL (VALUES
-    (relrowsecurity AND relforcerowsecurity, 'table %s forces row-level security on its owner', NULL),
-    (EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R')
-        AND tgname !~ '^(pgleap_|repack_trigger$)'),
-      'a trigger of table %s would fire again for replicated rows', 'Use ENABLE TRIGGER without ALWAYS or REPLICA.'),
-    (NOT (has_table_privilege(relowner, c.oid, 'SELECT') AND has_table_privilege(relowner, c.oid, 'INSERT')),
-      'the owner of table %s could not copy its rows', 'Leave SELECT and INSERT to the owner.')
-  ) AS obstacle(is_present, reason, hint)
-  WHERE c.oid = ANY (relations) AND relkind IN ('r', 'p') AND is_present;
+  FROM pg_class c, LATERAL (
+    SELECT 'table %s forces row-level security on its owner', NULL WHERE relrowsecurity AND relforcerowsecurity
+    UNION ALL
+    SELECT 'a trigger of table %s would fire again for replicated rows', 'Use ENABLE TRIGGER without ALWAYS or REPLICA.'
+    FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R') AND tgname !~ '^(pgleap_|repack_trigger$)'
+    UNION ALL
+    SELECT 'the owner of table %s could not copy its rows', 'Leave SELECT and INSERT to the owner.'
+    WHERE NOT (has_table_privilege(relowner, c.oid, 'SELECT') AND has_table_privilege(relowner, c.oid, 'INSERT'))
+  ) AS obstacle(reason, hint)
+  WHERE c.oid = ANY (relations) AND relkind IN ('r', 'p');
 END $$;
 
 -- Waits for the commit, because migrations often add a table's key in a statement of its own.

@@ -19,7 +19,7 @@ CREATE FUNCTION {schema}.is_harmless_index(definition text) RETURNS boolean LANG
       WHERE m[1] !~ '^''\w*''$' AND NOT EXISTS (
         SELECT FROM pg_type WHERE oid = to_regtype(replace(m[2], 'double', 'float8'))
           AND (oid < 16384 AND typtype <> 'p' OR typtype = 'e')))
-    AND statement !~ '\$\w*\$|--|/\*|[Ee&]''\S*\\') IS TRUE)
+    AND statement !~ '\$\w*\$|--|/\*' AND code !~* '[e&]''') IS TRUE)
   FROM {schema}.split(definition, true) AS s
 $$;
 
