@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::ddl::{self, Access, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
 use pgleap_postgres::ddl::{Installed, installed};
@@ -251,8 +252,8 @@ impl Step for CreateMarkerStep {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();
                 let subscriptions = [self.0.tag.as_str(), self.0.reverse_tag.as_str()];
                 let create = ddl::create_with(
-                    Access::new(node.is_remote(), false),
-                    session.version(),
+                    Access::new(node.is_remote(), self.0.remote_major != 0),
+                    if self.0.remote_major == 0 { session.version() } else { PgVersion(self.0.remote_major) },
                     &self.0.tag,
                     subscriptions,
                     &logins,
