@@ -205,7 +205,8 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     until_gone(s, Side::Old, "modern").await?;
     s.leader(Side::Old).execute("behind", "TABLE own.events").await?;
 
-    // The subscriber fails over during a suspension.
+    // The subscriber fails over during a suspension, and loses its maintenance.
+    switching::repair(s.leader(Side::Old), "tenant", "CREATE INDEX ON own.events (id)").await?;
     command(s, "suspend", &["tenant"]).await?;
     new.execute("tenant", WRITE).await?;
     s.fleet.old.nodes[1].catch_up(s.leader(Side::Old)).await?;
@@ -214,6 +215,9 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     scenario.until_adopted(Side::Old).await?;
     settled(&scenario, "tenant", Replicated).await?;
     flows(&scenario, Side::New, "tenant").await?;
+    let code = Code::MaintenanceFailed.to_string();
+    let is_reported = |status: &OperationStatus| status.problems.iter().any(|problem| problem.code == code);
+    scenario.fleet.wait_for("the report of the lost maintenance", TIMEOUT, is_reported).await?;
     scenario.fleet.passed();
     Ok(())
 }
