@@ -96,6 +96,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
             ("new.archive", n.archive.clone()),
             ("new.patroni.scope", scope(&n.patroni)),
             ("new.patroni.seed_scope", n.patroni.as_ref().map(|p| p.seed_scope.clone()).unwrap_or_default()),
+            ("guard.wal_budget", pgleap_common::units::bytes(c.guard.budget())),
             ("guard.warn_free", c.guard.warn_free.to_string()),
             ("guard.hold_free", c.guard.hold_free.to_string()),
             ("guard.release_free", c.guard.release_free.to_string()),

@@ -16,7 +16,7 @@ const PARAMETERS: [&str; 7] = ["host", "port", "user", "dbname", "passfile", "ss
 pub(super) const LOCAL_OLD_KEYS: &[&str] = &["superuser", "patroni"];
 pub(super) const LOCAL_NEW_KEYS: &[&str] =
     &["superuser", "patroni", "synchronous_standbys", "swap_ports", "enable_checksums", "archive"];
-pub(super) const LOCAL_COPY_KEYS: &[&str] = &["wal_segment_size", "max_rate", "range_size"];
+pub(super) const LOCAL_COPY_KEYS: &[&str] = &["wal_segment_size", "max_rate", "range_size", "wave_time"];
 const LOCAL_NODE_KEYS: &[&str] = &[
     "address",
     "port",

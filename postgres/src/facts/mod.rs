@@ -75,7 +75,7 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
     }
     facts.databases = database::list(session, with_sizes).await?;
     if session.is_remote() {
-        remote::leave_out_provider(session, &mut facts).await?;
+        remote::adapt(session, &mut facts).await?;
     }
     // A remote node's login that lacks this is reported by its probes.
     let monitors = if session.is_remote() {

@@ -88,10 +88,12 @@ async fn obstacles(session: &Session, database: &str) -> Result<Vec<RemoteObstac
     Ok(found)
 }
 
-/// Removes the provider's databases and sessions.
-pub(super) async fn leave_out_provider(session: &Session, facts: &mut ServerFacts) -> Result<()> {
+/// Removes the provider's databases and sessions, and reports the timeout that the login has outside the agent's sessions.
+pub(super) async fn adapt(session: &Session, facts: &mut ServerFacts) -> Result<()> {
     let (databases, roles) =
         (names(session, PROVIDER_DATABASES).await?, names(session, PROVIDER_ROLES).await?);
+    let timeout = names(session, "SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'").await?;
+    facts.settings.insert("statement_timeout".to_owned(), timeout.concat());
     facts.databases.retain(|database| !databases.contains(&database.name));
     facts.sessions.retain(|client| !roles.contains(&client.user));
     Ok(())

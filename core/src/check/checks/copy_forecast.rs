@@ -15,7 +15,9 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let (primary, server) = (view.leader()?.facts?, view.leader_server()?);
-    let LogicalCopy { longest_wave, .. } = LogicalCopy::of(view)?;
+    let LogicalCopy { longest_wave, seconds, .. } = LogicalCopy::of(view)?;
+    // A remote target has no waves.
+    let longest_wave = if view.cluster.new.is_remote() { seconds } else { longest_wave };
     let wal = server.write_rate.as_ref()?.wal_bytes_per_second.saturating_mul(longest_wave);
     let subject = &format!("cluster {}", view.cluster.name);
     let mut problems = Vec::new();
@@ -24,6 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
         .map(|megabytes| megabytes << 20);
     for (limit, name) in [
         (kept, "max_slot_wal_keep_size"),
+        (view.cluster.old.is_remote().then(|| view.cluster.guard.budget()), "wal_budget in [cluster.guard]"),
         (
             primary.data_dir.as_ref().map(|directory| directory.free_bytes / 2),
             "half of the old primary's free disk space",

@@ -26,10 +26,14 @@ fn run(view: &View<'_>) -> Verdict {
         let subject = format!("node {} on {}", node.spec.name, node.spec.host);
         // The value is in MB; -1 means no limit.
         let limit = number(server, "max_slot_wal_keep_size").filter(|limit| *limit >= 0);
-        if let Some(limit) = limit {
+        if node.spec.remote.is_some() && limit.is_some_and(|limit| limit.unsigned_abs() << 20 >= view.cluster.guard.budget()) {
+            // It protects the server while the agent cannot.
+        } else if let Some(limit) = limit {
             let hint = if release.is_never() {
                 "Set it above the amount of WAL written during the upgrade, but keep a limit: release_free is 0, so nothing else protects the disk. A reload is sufficient."
                     .to_owned()
+            } else if node.spec.remote.is_some() {
+                "Set it above wal_budget at the provider.".to_owned()
             } else {
                 format!(
                     "Set it above the amount of WAL written during the upgrade, or to -1 until then: pgleap drops its slots when only {release} of the disk is free. A reload is sufficient."

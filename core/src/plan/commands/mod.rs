@@ -27,6 +27,9 @@ const SLOTS_LSN: &str = "<LSN of the slots>";
 /// For every database of these slots: creates the event trigger, whose statements are shown only once, and
 /// the publication.
 fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String> {
+    if node.is_remote() {
+        return remote::publish(node, slots, publication);
+    }
     let mut commands = Vec::new();
     for (nth, slot) in slots.iter().enumerate() {
         commands.push(match nth {

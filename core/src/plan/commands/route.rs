@@ -20,7 +20,8 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
     }
     let mut commands: Vec<String> =
         draft.slots.iter().map(|slot| psql(&old, &slot.database, &statements)).collect();
-    let ddl = ddl::create(
+    let ddl = ddl::create_with(
+        ddl::Access::new(old.is_remote(), old.is_remote()),
         PgVersion(old.major),
         draft.tag,
         [draft.tag, &draft.reverse_tag()],
@@ -33,6 +34,10 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
             0 => psql_script(&old, &slot.database, std::slice::from_ref(&ddl)),
             _ => format!("# the same statements in database {}", slot.database),
         });
+    }
+    if old.is_remote() {
+        commands.push(super::remote::ADD_TABLES.to_owned());
+        return commands;
     }
     let list = [ddl::list_all_tables(draft.tag)];
     commands.extend(draft.slots.iter().map(|slot| psql(&old, &slot.database, &list)));

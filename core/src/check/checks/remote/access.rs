@@ -3,7 +3,8 @@
 use pgleap_proto::agent::outbound_facts::Answer;
 use pgleap_proto::side::Side;
 
-use super::super::{Check, Method, Need, Problem, Verdict, View, setting};
+use super::super::{Check, Method, Need, Problem, Verdict, View, databases, number, setting};
+use crate::check::evaluate::parameter_hint;
 use super::Primary;
 
 pub(in crate::check) const CHECK: Check = Check {
@@ -40,6 +41,7 @@ fn run(view: &View<'_>) -> Verdict {
                 "Set lc_messages to C at the provider.",
             ));
         }
+        problems.extend(locks(view, &primary));
         for outbound in &remote.outbound {
             let Some(target) = &outbound.target else { continue };
             let is_itself = (&target.host, target.port) == (&node.address, node.port);
@@ -69,4 +71,14 @@ fn run(view: &View<'_>) -> Verdict {
         }
     }
     Some(problems)
+}
+
+/// A refresh of a subscription locks all of its tables in one transaction.
+fn locks(view: &View<'_>, primary: &Primary<'_>) -> Option<Problem> {
+    const NAME: &str = "max_locks_per_transaction";
+    let tables = databases(view)?.iter().map(|database| database.tables).max()?.cast_signed();
+    let needed = tables.checked_div(number(primary.server, "max_connections")?)? + 1;
+    let message = format!("{NAME} is too low to subscribe to {tables} tables");
+    (number(primary.server, NAME)? < needed)
+        .then(|| Problem::error(primary.subject(), message, parameter_hint(NAME, &needed.to_string())))
 }

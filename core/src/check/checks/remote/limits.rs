@@ -2,7 +2,7 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
-use super::super::{Check, Method, Need, Problem, Verdict, View};
+use super::super::{Check, Method, Need, Problem, Verdict, View, bytes};
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-limits",
@@ -21,6 +21,7 @@ enum When {
     ReadReplicas,
     Before16,
     NewHosts,
+    RemoteNew,
 }
 
 /// The subject, what is weaker, and what to do about it.
@@ -80,6 +81,18 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
         "Replace the certificate and pg_hba.conf, under Patroni in its configuration.",
     ),
     (
+        "new tables",
+        When::Always,
+        "a new table or partition is empty on a remote subscriber until the agent has copied it; reads and switchovers wait for that",
+        "Keep the agent running.",
+    ),
+    (
+        "copy",
+        When::RemoteNew,
+        "PostgreSQL copies each table in one process, with its indexes in place and without a rate limit; an interrupted table starts again",
+        "Choose the load with max_sync_workers_per_subscription on the new instance.",
+    ),
+    (
         "failover",
         When::Always,
         "after a failover behind an endpoint, all tables are compared; a lost slot blocks the switchover, and a restored snapshot of the subscriber can consume the slots",
@@ -110,8 +123,14 @@ fn run(view: &View<'_>) -> Verdict {
         When::Always => true,
         When::ReadReplicas => old.nodes.len() > 1 || new.is_remote() && new.nodes.len() > 1,
         When::Before16 => !PgVersion(old.version).has(Feature::ApplyAsOwner),
+        When::RemoteNew => new.is_remote(),
         When::NewHosts => !new.is_remote(),
     });
     let notes = limits.map(|&(subject, _, message, hint)| Problem::note(subject, message, hint));
-    Some([summary].into_iter().chain(notes).collect())
+    let budget = Problem::note(
+        "retained WAL",
+        format!("the free disk space cannot be seen, so the agent drops the slots before they retain {}", bytes(view.cluster.guard.budget())),
+        "Keep that much storage free, or change wal_budget in [cluster.guard]. Set max_slot_wal_keep_size above it, in case the agent is down.",
+    );
+    Some([summary, budget].into_iter().chain(notes).collect())
 }

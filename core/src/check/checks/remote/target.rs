@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::ident;
 use pgleap_proto::side::Side;
 
 use super::super::{Check, Method, Need, Problem, Verdict, View, databases, few, number, setting};
@@ -60,6 +61,7 @@ fn run(view: &View<'_>) -> Verdict {
         ));
     }
     problems.extend(parameters(view, &new)?);
+    problems.extend(reader(view));
     for name in VISIBLE_SETTINGS {
         let (before, after) = (setting(old, name), setting(new.server, name));
         problems.extend((before != after).then(|| {
@@ -99,6 +101,20 @@ fn mismatch(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str
             server.in_recovery && server.system_identifier == first.remote_server()?.system_identifier;
         (!is_replica).then(|| (format!("the node is not a standby of {}", first.spec.name), order))
     }
+}
+
+/// The new server reads the tables as the replication login, with that role's settings.
+fn reader(view: &View<'_>) -> Option<Problem> {
+    let (old, role) = (&view.cluster.old, ident(&view.cluster.old.replication.user));
+    let (message, more) = if old.replication.user != old.superuser {
+        ("the tables are copied as this role, whose privileges and settings are not checked", "It needs SELECT on every table, without row-level security. ")
+    } else if number(view.leader_server()?, "statement_timeout")? > 0 {
+        ("statement_timeout would interrupt the copy of a large table", "")
+    } else {
+        return None;
+    };
+    let hint = format!("{more}Run on the old primary: ALTER ROLE {role} SET statement_timeout = 0;");
+    Some(Problem::warning(format!("role {role}"), message, hint))
 }
 
 /// For both directions of replication.
