@@ -136,7 +136,11 @@ impl LogicalCopy {
         let (options, primary) = (view.cluster.copy.as_ref()?, view.leader()?.facts?);
         let jobs = u64::from(view.cluster.jobs(view.host(&view.cluster.new_leader()?.host)?.cpus));
         // A remote target copies each table with one of its own workers.
-        let workers = view.new.first()?.remote_server().and_then(|new| new.settings.get("max_sync_workers_per_subscription"));
+        let workers = view
+            .new
+            .first()?
+            .remote_server()
+            .and_then(|new| new.settings.get("max_sync_workers_per_subscription"));
         let jobs = workers.and_then(|workers| workers.parse().ok()).unwrap_or(jobs).max(1);
         let rate = |jobs: u64| {
             if options.max_rate == 0 { jobs * JOB_RATE } else { options.max_rate.min(jobs * JOB_RATE) }

@@ -37,7 +37,8 @@ pub fn movable() -> Case {
     of_file(&format!("{LEDGER}{TRAFFIC}"))
 }
 
-fn of_file(toml: &str) -> Case {
+/// The cluster of a fleet file, with healthy facts.
+pub fn of_file(toml: &str) -> Case {
     let fleet = crate::fleet::parse(toml, "ledger.toml").unwrap();
     of(fleet.cluster("ledger").unwrap().clone())
 }
@@ -129,11 +130,6 @@ fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
         reach: query.reach.iter().map(reach).collect(),
         ..NodeFacts::default()
     }
-}
-
-/// The first cluster of a fleet file, with healthy facts.
-pub fn of_file(text: &str) -> Case {
-    of(crate::fleet::parse(text, "fleet.toml").unwrap().clusters.remove(0))
 }
 
 fn remote_primary(cluster: &ClusterSpec, node: &Node, query: &NodeQuery) -> NodeFacts {

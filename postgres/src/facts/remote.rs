@@ -92,7 +92,8 @@ async fn obstacles(session: &Session, database: &str) -> Result<Vec<RemoteObstac
 pub(super) async fn adapt(session: &Session, facts: &mut ServerFacts) -> Result<()> {
     let (databases, roles) =
         (names(session, PROVIDER_DATABASES).await?, names(session, PROVIDER_ROLES).await?);
-    let timeout = names(session, "SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'").await?;
+    let timeout =
+        names(session, "SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'").await?;
     facts.settings.insert("statement_timeout".to_owned(), timeout.concat());
     facts.databases.retain(|database| !databases.contains(&database.name));
     facts.sessions.retain(|client| !roles.contains(&client.user));

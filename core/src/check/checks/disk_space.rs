@@ -18,7 +18,7 @@ pub(super) const CHECK: Check = Check {
 const INODES_SPARE: u64 = 10_000;
 
 #[derive(Default)]
-struct Need<'a> {
+struct Space<'a> {
     bytes: u64,
     /// WAL that the new servers retain in addition, as the old one does.
     wal: u64,
@@ -39,7 +39,7 @@ fn run(view: &View<'_>) -> Verdict {
     let files: u64 = server.databases.iter().map(|db| 1000 + db.tables * 6).sum();
     // In MB. A server writes about as much before it reuses its WAL files.
     let wal = number(server, "max_wal_size").map_or(0, |size| size.unsigned_abs() << 20);
-    let mut needs: BTreeMap<(&str, u64), Need<'_>> = BTreeMap::new();
+    let mut needs: BTreeMap<(&str, u64), Space<'_>> = BTreeMap::new();
     for node in &view.new {
         // An adopted standby is there already. Only the new major's catalogs come on top, and the margin
         // covers them.

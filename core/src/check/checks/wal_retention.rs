@@ -26,7 +26,9 @@ fn run(view: &View<'_>) -> Verdict {
         let subject = format!("node {} on {}", node.spec.name, node.spec.host);
         // The value is in MB; -1 means no limit.
         let limit = number(server, "max_slot_wal_keep_size").filter(|limit| *limit >= 0);
-        if node.spec.remote.is_some() && limit.is_some_and(|limit| limit.unsigned_abs() << 20 >= view.cluster.guard.budget()) {
+        if node.spec.remote.is_some()
+            && limit.is_some_and(|limit| limit.unsigned_abs() << 20 >= view.cluster.guard.budget())
+        {
             // It protects the server while the agent cannot.
         } else if let Some(limit) = limit {
             let hint = if release.is_never() {

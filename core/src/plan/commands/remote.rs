@@ -23,7 +23,9 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
         "rehearse" => Description {
             title: "Restore the schema of {upstream} into a temporary database of {node}",
             undo: None,
-            commands: |draft| dumps(draft, "restore each of these dumps into a temporary database, and drop it"),
+            commands: |draft| {
+                dumps(draft, "restore each of these dumps into a temporary database, and drop it")
+            },
         },
         "init_copy" => Description {
             title: "Verify that {node} is empty, and reserve it for this operation",
@@ -44,7 +46,11 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
                 vec!["# add the tables to the subscriptions with copy_data = true, and wait".to_owned()]
             },
         },
-        "fence_node" => Description { title: row.title, undo: Some("the fence is lifted when step init_copy is undone"), commands: fence },
+        "fence_node" => Description {
+            title: row.title,
+            undo: Some("the fence is lifted when step init_copy is undone"),
+            commands: fence,
+        },
         _ => return None,
     })
 }
@@ -79,7 +85,8 @@ pub(super) const ADD_TABLES: &str = "# add all tables with ALTER PUBLICATION ...
 
 pub(super) fn publish(node: &Node, slots: &[DatabaseSlot], name: &str) -> Vec<String> {
     let create = [format!("CREATE PUBLICATION {}", ident(name))];
-    let mut commands = vec!["# create the event trigger that keeps replica identities usable; then:".to_owned()];
+    let mut commands =
+        vec!["# create the event trigger that keeps replica identities usable; then:".to_owned()];
     commands.extend(slots.iter().map(|slot| psql(node, &slot.database, &create)));
     // The forward publication gets its tables with the marker.
     commands.extend((pgleap_common::statements::schema_of(name) != name).then(|| ADD_TABLES.to_owned()));

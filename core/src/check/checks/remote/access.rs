@@ -4,8 +4,8 @@ use pgleap_proto::agent::outbound_facts::Answer;
 use pgleap_proto::side::Side;
 
 use super::super::{Check, Method, Need, Problem, Verdict, View, databases, number, setting};
-use crate::check::evaluate::parameter_hint;
 use super::Primary;
+use crate::check::evaluate::parameter_hint;
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-access",

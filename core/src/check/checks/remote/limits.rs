@@ -129,7 +129,10 @@ fn run(view: &View<'_>) -> Verdict {
     let notes = limits.map(|&(subject, _, message, hint)| Problem::note(subject, message, hint));
     let budget = Problem::note(
         "retained WAL",
-        format!("the free disk space cannot be seen, so the agent drops the slots before they retain {}", bytes(view.cluster.guard.budget())),
+        format!(
+            "the free disk space cannot be seen, so the agent drops the slots before they retain {}",
+            bytes(view.cluster.guard.budget())
+        ),
         "Keep that much storage free, or change wal_budget in [cluster.guard]. Set max_slot_wal_keep_size above it, in case the agent is down.",
     );
     Some([summary, budget].into_iter().chain(notes).collect())

@@ -107,7 +107,10 @@ fn mismatch(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str
 fn reader(view: &View<'_>) -> Option<Problem> {
     let (old, role) = (&view.cluster.old, ident(&view.cluster.old.replication.user));
     let (message, more) = if old.replication.user != old.superuser {
-        ("the tables are copied as this role, whose privileges and settings are not checked", "It needs SELECT on every table, without row-level security. ")
+        (
+            "the tables are copied as this role, whose privileges and settings are not checked",
+            "It needs SELECT on every table, without row-level security. ",
+        )
     } else if number(view.leader_server()?, "statement_timeout")? > 0 {
         ("statement_timeout would interrupt the copy of a large table", "")
     } else {
