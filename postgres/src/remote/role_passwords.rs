@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
+use pgleap_common::conninfo::unescaped;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 
@@ -61,14 +62,21 @@ fn parse(text: &str) -> Result<BTreeMap<String, Password>, String> {
     Ok(passwords)
 }
 
-fn unescaped(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>) {
-    let (mut value, mut rest) = (String::new(), text.chars());
-    while let Some(c) = rest.next() {
-        match c {
-            '\\' => value.extend(rest.next()),
-            c if is_end(c) => return (value, Some(rest.as_str())),
-            c => value.push(c),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_have_passwords_or_verifiers() {
+        let passwords =
+            parse("# roles\n\na\\:b:c:\\\\ \r\nhashed:SCRAM-SHA-256$1:a$b:c\nshort:md5abc").unwrap();
+        assert_eq!(Vec::from_iter(passwords.keys()), ["a:b", "hashed", "short"]);
+        assert_eq!(
+            Vec::from_iter(passwords.values().map(Password::plain)),
+            [Some("c:\\ "), None, Some("md5abc")]
+        );
+        for text in ["secret", "a:", ":secret", "a:secret\na:secret", "a:secret\0"] {
+            assert!(parse(text).is_err_and(|reason| !reason.contains("secret")), "{text}");
         }
     }
-    (value, None)
 }

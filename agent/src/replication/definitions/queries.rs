@@ -145,7 +145,8 @@ ORDER BY x.relname",
     AND provider = 'pgleap'), t.tgenabled::text)
     WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
-FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgparentid(t) = 0 ORDER BY t.tgname",
+FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgparentid(t) = 0
+  AND t.tgname !~ '^pgleap_([0-9a-f]{6}_|fence$)' ORDER BY t.tgname",
     },
     Query {
         what: "policies",

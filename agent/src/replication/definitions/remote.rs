@@ -39,15 +39,12 @@ pub fn query(session: &Session, sql: String) -> String {
 pub async fn omit_providers(session: &Session, all: &mut Definitions) -> Result<()> {
     let row = session.query_one(NAMES, &[]).await.with_context(|| "could not list the provider's objects")?;
     let [roles, owners, databases]: [Vec<String>; 3] = [0, 1, 2].map(|at| row.get(at));
-    all.retain(|object, parts| {
-        parts.retain(|part| !part.subject.starts_with("trigger ") || !part.subject.contains("pgleap_"));
-        match object.kind.as_str() {
-            "database" => !databases.iter().any(|name| shown(name) == object.name),
-            "schema" => true,
-            _ => !parts
-                .iter()
-                .any(|part| part.subject.is_empty() && part.aspect == "owner" && owners.contains(&part.text)),
-        }
+    all.retain(|object, parts| match object.kind.as_str() {
+        "database" => !databases.iter().any(|name| shown(name) == object.name),
+        "schema" => true,
+        _ => !parts
+            .iter()
+            .any(|part| part.subject.is_empty() && part.aspect == "owner" && owners.contains(&part.text)),
     });
     omit_roles(all, &roles);
     Ok(())
