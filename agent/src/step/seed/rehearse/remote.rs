@@ -54,7 +54,7 @@ fn from_other_host(source: &Node, node: &Node, login: &Conninfo) -> Node {
         bin_dir: node.bin_dir.clone(),
         environment: node.environment.clone(),
         superuser: user,
-        remote: Some(Remote { passfile, sslmode, sslrootcert, ..Remote::default() }),
+        remote: Some(Box::new(Remote { passfile, sslmode, sslrootcert, ..Remote::default() })),
         ..source.clone()
     }
 }
