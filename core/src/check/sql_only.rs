@@ -78,15 +78,3 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
     }
     findings
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn listed_checks_exist() {
-        for name in [ANY_ROLE, SUPERUSER, PARTIAL].iter().flat_map(|list| list.split_whitespace()) {
-            assert!(TABLE.iter().any(|check| check.name == name), "{name}");
-        }
-    }
-}

@@ -79,7 +79,7 @@ fn evaluate(
     timeline: u32,
     observed: &[NodeReport<'_>],
 ) -> Result<Survival, Survival> {
-    let primary = &only_primary(Side::Old, observed).map_err(Survival::Unclear)?;
+    let primary = &only_primary(topology, Side::Old, observed).map_err(Survival::Unclear)?;
     let name = primary.at.what.name.clone();
     let former = &topology.old.what.name;
     let slots = slots(topology, primary)?;

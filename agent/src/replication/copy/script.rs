@@ -57,7 +57,7 @@ pub(super) async fn dump(
         entries = with_members(&entries, &all, wanted.added_members);
     }
     entries.retain(|entry| {
-        !entry.object.contains(wanted.tag) && !(node.is_remote() && entry.object.contains("pgleap_fence"))
+        !(entry.object.contains(wanted.tag) || node.is_remote() && entry.object.contains("pgleap_fence"))
     });
 
     let extension = |entry: &Entry| extensions.iter().find(|one| one.id == entry.id());

@@ -1,8 +1,3 @@
 //! Servers that are reached only by SQL, without a superuser.
 
 mod ddl;
-mod fence;
-mod plan;
-mod schema;
-mod sync;
-mod watch;

@@ -31,7 +31,7 @@ async fn run_script(scenario: &Scenario, server: &Server, schema: &str, script: 
     );
     base.user.write(&base.join("case.sql"), &text, 0o600)?;
     let mut psql = base.command(scenario.leader(Side::New).bin_dir.join("psql"));
-    psql.args(["-Xq", "-d", "postgres", "-U", &server.superuser, "-p", &server.port.to_string()]);
+    psql.args(["-Xq", "-d", "postgres", "-U", server.superuser, "-p", &server.port.to_string()]);
     psql.arg("-h").arg(&server.socket_dir).arg("-f").arg(base.join("case.sql"));
     let output = tokio::process::Command::from(psql).output().await?;
     let messages = String::from_utf8(output.stderr)?;
