@@ -32,7 +32,7 @@ impl Refresh<'_> {
         if let Some(limit) = limits.into_iter().next().or(own.map(|row| row.get(0))) {
             return Ok(Some(limit));
         }
-        remote::check_reaches(&session, &publisher, database).await?;
+        remote::check_reaches(&session, &publisher, database, self.name).await?;
         let columns = format!(
             "SELECT $1::oid::regclass::text, concat('(' || string_agg(quote_ident(name), ', ') || ')') \
              FROM jsonb_array_elements_text({schema}.outlines(ARRAY[$1::oid]) #> '{{0,columns}}') AS name"

@@ -82,7 +82,7 @@ impl Refresh<'_> {
                 .with_hint("This locks every table. Raise max_locks_per_transaction."));
         }
         let session = sql::connect(self.node, database).await?;
-        remote::check_reaches(&session, own, database).await.with_context(|| context.clone())?;
+        remote::check_reaches(&session, own, database, self.name).await.with_context(|| context.clone())?;
         // Concurrent DDL has no code of its own if it happens to the server's second connection.
         let is_passing = error.is_transient() || error.has_sqlstate(&SqlState::INTERNAL_ERROR);
         if is_passing { Ok(Some(error.context(context))) } else { Err(error.context(context)) }

@@ -13,8 +13,10 @@ use super::catalog;
 use crate::sql::{Session, ident, literal};
 use crate::upstream;
 
-/// Runs the statement in a setting, so that neither the server log nor `pg_stat_activity` shows its password.
-const RUN_SECRET: &str = "DO $$ BEGIN EXECUTE current_setting('pgleap.secret'); \
+/// Runs the statements in a setting, so that neither an error nor `pg_stat_activity` shows a password. The one that has it
+/// must neither raise a warning nor wait for a lock, because the server logs those with its text.
+const RUN_SECRET: &str = "DO $$ DECLARE one text; BEGIN \
+    FOREACH one IN ARRAY current_setting('pgleap.secret')::text[] LOOP EXECUTE one; END LOOP; \
     PERFORM set_config('pgleap.secret', '', false); \
     EXCEPTION WHEN OTHERS OR query_canceled THEN RAISE USING ERRCODE = SQLSTATE, MESSAGE = SQLERRM; END $$";
 
@@ -48,8 +50,10 @@ pub(super) fn with_password(login: &Conninfo, database: &str, application: &str)
     Ok(format!("{} password={password}", conninfo(&login, Some(database), application)))
 }
 
-async fn run_secret(session: &Session, sql: &str) -> Result<(), tokio_postgres::Error> {
-    session.execute("SELECT FROM set_config('pgleap.secret', $1, false)", &[&sql]).await?;
+async fn run_secret(session: &Session, statements: &[String]) -> Result<(), tokio_postgres::Error> {
+    session
+        .execute("SELECT FROM set_config('pgleap.secret', $1::text[]::text, false)", &[&statements])
+        .await?;
     session.batch_execute(RUN_SECRET).await
 }
 
@@ -60,14 +64,14 @@ pub(super) async fn redirect(
     slot: &DatabaseSlot,
 ) -> Result<()> {
     let comment = serde_json::to_string(&Upstream { publisher: publisher.clone(), slot: slot.clone() });
-    let sql = format!(
-        "{0}; ALTER SUBSCRIPTION {1} CONNECTION {2}; COMMENT ON SUBSCRIPTION {1} IS {3}",
+    let comment = literal(&comment.with_context(|| "could not encode its comment")?);
+    let connection = literal(&with_password(publisher, &slot.database, name)?);
+    let statements = [
         lock(name),
-        ident(name),
-        literal(&with_password(publisher, &slot.database, name)?),
-        literal(&comment.with_context(|| "could not encode its comment")?)
-    );
-    run_secret(session, &sql).await.map_err(|error| StepError::from_error(&error))
+        format!("ALTER SUBSCRIPTION {} CONNECTION {connection}", ident(name)),
+        format!("COMMENT ON SUBSCRIPTION {} IS {comment}", ident(name)),
+    ];
+    run_secret(session, &statements).await.map_err(|error| StepError::from_error(&error))
 }
 
 /// `ALTER SUBSCRIPTION` reads its row before it waits for a concurrent one, and then fails. This statement waits first.
@@ -120,16 +124,33 @@ pub async fn create(
 }
 
 /// Proves that a subscription of the session's server can connect with this login. It changes nothing.
-pub async fn check_reaches(session: &Session, login: &Conninfo, database: &str) -> Result<()> {
+///
+/// Newer versions warn of a missing publication, and an existing one would lock its tables. So they ask for a standby,
+/// which fails only after the login.
+pub async fn check_reaches(
+    session: &Session,
+    login: &Conninfo,
+    database: &str,
+    publication: &str,
+) -> Result<()> {
     let context = || "could not test a subscription's connection";
+    let (wanted, publication) = match session.version().has(Feature::TargetPrimary) {
+        true => ("standby", publication),
+        false => ("", "pgleap_trial"),
+    };
+    let trial = Conninfo { target_session_attrs: wanted.to_owned(), ..login.clone() };
     let create = format!(
-        "CREATE SUBSCRIPTION pgleap_trial CONNECTION {} PUBLICATION pgleap_trial \
+        "CREATE SUBSCRIPTION pgleap_trial CONNECTION {} PUBLICATION {} \
          WITH (enabled = false, create_slot = false, copy_data = false)",
-        literal(&with_password(login, database, "pgleap")?)
+        literal(&with_password(&trial, database, "pgleap")?),
+        ident(publication)
     );
     session.batch_execute("BEGIN; SET LOCAL statement_timeout = '20s'").await.with_context(context)?;
-    let created = run_secret(session, &create).await.map_err(|error| StepError::from_error(&error));
+    let created = run_secret(session, &[create]).await.map_err(|error| StepError::from_error(&error));
     session.batch_execute("ROLLBACK").await.with_context(context)?;
+    if created.as_ref().is_err_and(|error| error.message.contains("server is not in hot standby mode")) {
+        return Ok(());
+    }
     created.map_err(|error| {
         // Older versions have no code for a failed connection.
         let failed = if session.version().has(Feature::Streaming) { "08006" } else { "XX000" };
@@ -150,6 +171,11 @@ pub(super) async fn remove(session: &Session, name: &str) -> Result<()> {
     super::detach(session, name).await?;
     session.batch_execute("BEGIN; SET LOCAL statement_timeout = '60s'").await.with_context(context)?;
     catalog::forget_oid(session, name).await?;
-    let sql = format!("{}; DROP SUBSCRIPTION {}; COMMIT", drop_helpers(name), ident(name));
+    // The comment would outlive the subscription.
+    let sql = format!(
+        "{}; COMMENT ON SUBSCRIPTION {1} IS NULL; DROP SUBSCRIPTION {1}; COMMIT",
+        drop_helpers(name),
+        ident(name)
+    );
     session.batch_execute(&sql).await.with_context(context)
 }

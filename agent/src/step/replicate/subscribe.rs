@@ -173,6 +173,11 @@ impl SubscribeStep {
         let total = missing.len() as u64;
         for (done, slot) in missing.into_iter().enumerate() {
             cx.report.progress(done as u64, total, "databases", format!("subscribing \"{}\"", slot.database));
+            if self.node()?.is_remote() {
+                let (session, login) = (sql::connect(self.node()?, &slot.database).await?, self.publisher()?);
+                subscriptions::remote::check_reaches(&session, login, &slot.database, &self.0.publication)
+                    .await?;
+            }
             self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
         }
         cx.report.progress(total, total, "databases", "");
@@ -204,7 +209,6 @@ impl SubscribeStep {
                     publisher_major,
                 };
                 if node.is_remote() {
-                    subscriptions::remote::check_reaches(&session, self.publisher()?, &slot.database).await?;
                     let created =
                         subscriptions::remote::create(&session, subscription, self.publisher()?, slot).await;
                     created.with_code(Code::SubscriptionNotCreated)?;

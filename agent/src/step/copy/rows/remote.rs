@@ -112,7 +112,7 @@ impl<'a> Database<'a> {
     async fn start(&self) -> Result<()> {
         let (Database { publisher, target, .. }, &Target { node, database, tag, .. }) = (self, &self.target);
         let session = sql::connect(node, database).await?;
-        subscriptions::remote::check_reaches(&session, publisher, database).await?;
+        subscriptions::remote::check_reaches(&session, publisher, database, tag).await?;
         self.check_readable().await?;
         let publisher = (publisher.host.as_str(), publisher.port);
         Refresh { node, publisher, name: tag, add: Add::ToCopy }.run(&session).await?;
@@ -186,12 +186,12 @@ impl<'a> Database<'a> {
     async fn watch_apply(&self, quiet: &Context) -> Result<Infallible> {
         loop {
             if let Err(error) = self.catch_up.pass_mark(quiet).await {
-                let &Target { node, database, .. } = &self.target;
+                let &Target { node, database, tag, .. } = &self.target;
                 if !error.is(Code::SubscriptionFailing) {
                     return Err(error);
                 }
                 let session = sql::connect(node, database).await?;
-                subscriptions::remote::check_reaches(&session, self.publisher, database).await?;
+                subscriptions::remote::check_reaches(&session, self.publisher, database, tag).await?;
                 if !self.target.value::<bool>("SELECT {copy}.release_foreign_keys()").await? {
                     return Err(error);
                 }
