@@ -231,7 +231,7 @@ ORDER BY 1"#;
 pub const REPLICA_TRIGGERS: &str = "\
 SELECT format('%I.%I.%I', n.nspname, c.relname, t.tgname) FROM pg_catalog.pg_trigger t
 JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') ORDER BY 1";
+WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') AND t.tgname !~ '^pgleap_[0-9a-f]{6}_' ORDER BY 1";
 
 /// Triggers whose mode on the subscriber differs for that reason (`triggers.sql`).
 const MUTED_TRIGGERS: &str = "\
@@ -248,6 +248,7 @@ JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::
 JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
 WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
   OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
+      AND tgname !~ '^pgleap_[0-9a-f]{6}_'
     UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f \
     JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
     WHERE @attgenerated(a) <> '') ORDER BY 1";

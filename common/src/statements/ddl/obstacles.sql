@@ -16,7 +16,17 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Adds that trigger where it is missing. CREATE TRIGGER would lock out writes.
+-- CREATE TRIGGER would lock out writes.
+CREATE FUNCTION {schema}.watch_truncate(referenced regclass) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE announce oid := '{schema}.announce_truncate'::regproc;
+BEGIN
+  EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', referenced);
+  -- Type 34 is BEFORE TRUNCATE FOR EACH STATEMENT.
+  PERFORM {schema}.add_internal_trigger(referenced, 'pgleap_truncate_' || announce, announce, 34, 'A', 'n');
+  PERFORM {schema}.invalidate(ARRAY[referenced]);
+END $$;
+
+-- Adds that trigger where it is missing.
 CREATE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   announce oid := '{schema}.announce_truncate'::regproc;
@@ -29,10 +39,7 @@ BEGIN
   ))
   LOOP
     BEGIN
-      EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', referenced);
-      -- Type 34 is BEFORE TRUNCATE FOR EACH STATEMENT.
-      PERFORM {schema}.add_internal_trigger(referenced, 'pgleap_truncate_' || announce, announce, 34, 'A', 'n');
-      PERFORM {schema}.invalidate(ARRAY[referenced]);
+      PERFORM {schema}.watch_truncate(referenced);
     EXCEPTION WHEN lock_not_available OR undefined_table THEN
       -- `maintain` tries again.
       NULL;

@@ -10,6 +10,9 @@ const OWN_CASES: &str = include_str!("ddl_cases.sql");
 /// Written for a superuser of version 15 or later, so PostgreSQL itself may reject some of their statements here.
 const COMMON_CASES: &str = include_str!("../../../../agent/tests/side/replay_cases.sql");
 
+/// A remote node's roles have other OIDs, so a replay cannot recognize one that was renamed a moment ago.
+const UNSUPPORTED_CASE: &str = "role_renamed_just_before";
+
 const ROWS: &str = "SELECT string_agg(oid::regclass || query_to_xml( \
       format('SELECT count(*), sum(hashtext(t::text)) FROM %s t', oid::regclass), true, true, '')::text, \
       '' ORDER BY oid::regclass::text) \
@@ -56,7 +59,7 @@ async fn both_directions(scenario: &Scenario, common: &str) -> Result<()> {
             };
             ensure!(is_expected, "{name}: {messages}");
         }
-        for (name, script) in cases(common) {
+        for (name, script) in cases(common).filter(|(name, _)| *name != UNSUPPORTED_CASE) {
             run_script(scenario, publisher, &format!("{name}_{suffix}"), script).await?;
         }
         let tag = scenario.tag(writer).await?;

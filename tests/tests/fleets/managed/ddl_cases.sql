@@ -47,3 +47,14 @@ ALTER TABLE m ENABLE ALWAYS TRIGGER t;
 -- case: refused_loss_of_a_key
 CREATE TABLE m (id int PRIMARY KEY, document json);
 ALTER TABLE m DROP CONSTRAINT m_pkey;
+
+-- case: refused_truncate_below_a_partitioned_table
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE TABLE p (id int PRIMARY KEY REFERENCES m) PARTITION BY RANGE (id);
+CREATE TABLE p1 PARTITION OF p DEFAULT;
+TRUNCATE m CASCADE;
+
+-- case: refused_partition_by_a_function
+CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
+CREATE TABLE p (id int) PARTITION BY LIST (f(id));
+CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1);

@@ -94,6 +94,18 @@ BEGIN
   RETURN NULL;
 END $$;
 
+-- Refuses if the other cluster could not resynchronize these tables.
+CREATE FUNCTION {schema}.check_partitions(tag text, tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF tables = '{}' THEN RETURN; END IF;
+  PERFORM {schema}.refuse_untrusted_partitions(tables, '{}',
+    EXISTS (SELECT FROM unnest(tables) AS t WHERE {schema}.has_other_owner(t)));
+EXCEPTION WHEN raise_exception THEN
+  PERFORM {schema}.refuse(tag,
+    format('to copy table %s, pgleap would run %s', tables[1]::regclass, substring(SQLERRM FROM 'run (.*) as super')),
+    NULL);
+END $$;
+
 -- Adjusts the result of `plan_replay`, so that no rows are sent.
 CREATE FUNCTION {schema}.plan_without_rows(tag text, relations oid[], INOUT copy oid[], INOUT facts jsonb)
 LANGUAGE plpgsql AS $$
@@ -112,6 +124,9 @@ BEGIN
     PERFORM {schema}.refuse(tag, 'its table would have to be copied, and automatic resynchronization is disabled', NULL)
     WHERE NOT {schema}.resyncs_automatically();
     facts := facts || '{"too_large": true}';
+    PERFORM {schema}.check_partitions(tag, copy);
+  ELSIF tag = 'CREATE TABLE' THEN
+    PERFORM {schema}.check_partitions(tag, {schema}.logged(relations));
   END IF;
   copy := '{}';
   facts := facts - 'empty' - 'referenced';

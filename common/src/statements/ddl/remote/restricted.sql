@@ -118,12 +118,25 @@ CREATE OR REPLACE FUNCTION {schema}.declare_valid(of_table oid, foreign_key name
   FROM pg_constraint WHERE conrelid = of_table AND conname = foreign_key AND contype = 'f' AND NOT convalidated
 $$;
 
+-- With an ordinary trigger. A statement that adds a foreign key has this lock already.
+CREATE OR REPLACE FUNCTION {schema}.watch_truncate(referenced regclass) RETURNS void
+LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
+BEGIN
+  PERFORM {schema}.run_internal(format(
+    'CREATE TRIGGER %1$I BEFORE TRUNCATE ON %2$s EXECUTE FUNCTION {schema}.announce_truncate(); '
+    'ALTER TABLE ONLY %2$s ENABLE ALWAYS TRIGGER %1$I', {schema_name} || '_truncate', referenced));
+EXCEPTION WHEN duplicate_object OR deadlock_detected THEN NULL;
+END $$;
+
+CREATE OR REPLACE FUNCTION {schema}.drop_internal_triggers(function regproc) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.run_internal(string_agg(format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass), ';'))
+  FROM pg_trigger WHERE tgfoid = function
+$$;
+
 -- These have no substitute. `pgleap check` and publisher.sql keep out what would need them.
 CREATE OR REPLACE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE OR REPLACE FUNCTION {schema}.note_triggers(triggers oid[], is_replicated boolean) RETURNS void
 LANGUAGE sql AS '';
-CREATE OR REPLACE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE sql AS '';
-CREATE OR REPLACE FUNCTION {schema}.unwatch_truncates() RETURNS void LANGUAGE sql AS '';
 CREATE OR REPLACE FUNCTION {schema}.add_equality(tables oid[]) RETURNS void LANGUAGE sql AS '';
 CREATE OR REPLACE FUNCTION {schema}.show_triggers(tables oid[], are_shown boolean) RETURNS oid[]
 LANGUAGE sql AS 'SELECT ARRAY[]::oid[]';

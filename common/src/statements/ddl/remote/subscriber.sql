@@ -91,10 +91,8 @@ CREATE FUNCTION {schema}.deferred_statements(of_row uuid) RETURNS text[] LANGUAG
   FROM {schema}.ddl, CAST(facts ->> 'target' AS oid) AS target WHERE id = of_row
 $$;
 
-CREATE OR REPLACE FUNCTION {schema}.receive_rows() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-
--- A replicated UPDATE of table ddl would bypass `screen`.
-CREATE FUNCTION {schema}.ignore_update() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
+-- A replicated UPDATE of table ddl would bypass `screen`. Only the agent sends rows through table copied.
+CREATE FUNCTION {schema}.ignore_replicated() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
 BEGIN
   IF pg_backend_pid() IN (SELECT pid FROM pg_stat_get_subscription(NULL)) THEN RETURN NULL; END IF;
   RETURN NEW;
