@@ -2,6 +2,7 @@
 //! the attributes of a role do not tell. Each attempt is rolled back, or is bound to fail after the privilege check.
 
 use pgleap_common::quote::conninfo_value;
+use pgleap_common::statements::event_triggers;
 use pgleap_proto::agent::outbound_facts::Answer;
 use pgleap_proto::agent::{DeniedCapability, OutboundFacts};
 use pgleap_proto::node::{Capability, Conninfo};
@@ -59,7 +60,10 @@ async fn error_of(session: &Session, sql: &str) -> Result<Option<DbError>> {
 
 async fn attempt(session: &Session, body: &str) -> Result<Option<DbError>> {
     let block = literal(&format!("BEGIN {body}; END"));
-    let error = error_of(session, &format!("BEGIN; SET LOCAL statement_timeout = '10s'; DO {block}")).await?;
+    // Users' event triggers would run as the login.
+    let mute = crate::remote::optional(&event_triggers::mute());
+    let error =
+        error_of(session, &format!("BEGIN; SET LOCAL statement_timeout = '10s'; {mute} DO {block}")).await?;
     session.batch_execute("ROLLBACK").await.with_context(|| "could not roll back a probe")?;
     Ok(error)
 }

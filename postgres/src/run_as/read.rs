@@ -54,7 +54,8 @@ pub fn create_function(name: &str, owner: &str) -> String {
          REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; {GIVE_TEMPORARY}; \
          GRANT EXECUTE ON FUNCTION pg_temp.{name} TO SESSION_USER; END"
     );
-    format!("BEGIN; {LOCAL_SETTINGS}; DO {}; COMMIT", literal(&block))
+    // pgleap's event trigger reads a view.
+    format!("BEGIN; {LOCAL_SETTINGS}; {ALLOW_VIEWS}; DO {}; COMMIT", literal(&block))
 }
 
 /// The statements that create or drop a function `read_as_OID` in this schema for each owner of a table. Standbys can
