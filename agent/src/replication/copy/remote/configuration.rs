@@ -92,7 +92,7 @@ pub fn complete(facts: &mut SeedFacts, node: &Node) -> Result<()> {
     let signed = rcgen::generate_simple_self_signed([address.to_owned()]).with_context(context)?;
     for (name, content) in [
         ("pg_hba.conf", RULES.replace("{superuser}", &ident(&node.superuser))),
-        ("pg_ident.conf", format!("pgleap {} {}\n", ident(&user), ident(&node.superuser))),
+        ("pg_ident.conf", format!("pgleap {} {1}\npgleap root {1}\n", ident(&user), ident(&node.superuser))),
         ("server.crt", signed.cert.pem()),
         ("server.key", signed.signing_key.serialize_pem()),
     ] {
