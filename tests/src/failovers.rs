@@ -55,7 +55,7 @@ impl Server {
         let lsn = self.until("postgres", "SELECT pg_current_wal_lsn()").await?;
         let sql = format!(
             "SELECT 1 FROM pg_replication_slots WHERE slot_name ~ '^pgleap.*\\d$' AND NOT temporary \
-             HAVING min(confirmed_flush_lsn) >= '{lsn}'"
+             HAVING bool_and(confirmed_flush_lsn >= '{lsn}')"
         );
         self.until("postgres", &sql).await.map(drop)
     }

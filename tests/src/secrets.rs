@@ -108,7 +108,7 @@ async fn secrets(fleet: &Fleet) -> Result<Vec<Secret>> {
     let plain = PASSWORD.split('\\').next().unwrap_or_default().trim().to_owned();
     secrets.push(("a password".to_owned(), plain));
     let primary = fleet.old.primary();
-    let sql = "SELECT string_agg(rolname || ' ' || split_part(rolpassword, '$', 3), E'\\n') FROM pg_authid \
+    let sql = "SELECT string_agg(rolname || ' ' || substring(rolpassword FROM '[^$]*$'), E'\\n') FROM pg_authid \
                WHERE rolpassword IS NOT NULL";
     let stored = primary.value("postgres", sql).await?.unwrap_or_default();
     for line in stored.lines() {

@@ -19,6 +19,9 @@ pub struct Snapshot {
     sections: BTreeMap<String, String>,
 }
 
+/// `GRANT` can restore neither the order of a database's privileges nor their default, NULL.
+const GRANTED: &str = "ARRAY(SELECT unnest(coalesce(datacl, acldefault('d', datdba)))::text ORDER BY 1)";
+
 /// Sections that one query describes for the whole cluster: name and query.
 const CLUSTER: [(&str, &str); 11] = [
     (
@@ -87,6 +90,7 @@ impl Snapshot {
         let mut sections = BTreeMap::new();
         let client = server.connect("postgres").await?;
         for (name, sql) in CLUSTER {
+            let sql = if server.is_managed() { &sql.replace("datacl", GRANTED) } else { sql };
             sections.insert(name.to_owned(), rows(&client, sql).await?);
         }
         for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {

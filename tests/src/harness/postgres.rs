@@ -174,7 +174,8 @@ fn session_lives(leader: i32) -> bool {
         let stat = std::fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         // proc(5): pid (comm) state ppid pgrp session. The name may contain blanks and parentheses.
         let session = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(3));
-        session.is_some_and(|session| session == leader.to_string())
+        // Before PostgreSQL 12, pg_ctl starts no session for the postmaster.
+        [session, entry.file_name().to_str()].contains(&Some(&leader.to_string()))
     })
 }
 

@@ -222,7 +222,7 @@ async fn replica_serves_reads_behind_the_fence() -> Result<()> {
         "DELETE FROM public.late",
         "TRUNCATE public.written",
         "DROP TABLE public.late",
-        "END; SELECT lo_create(0)",
+        "END; ALTER ROLE app SET work_mem = 100",
     ] {
         let error =
             reader.batch_execute(&format!("ROLLBACK; BEGIN READ WRITE; {sql}")).await.err().context(sql)?;
@@ -257,10 +257,9 @@ async fn hand_over(scenario: &Scenario) -> Result<()> {
             SELECT lo_put(7, 2040, random()::text::bytea), lo_from_bytea(0, 'new')";
         source.execute("shop", change).await?;
         scenario.switch().await?;
-        ensure!(
-            source.value("shop", CONTENTS).await? == target.value("shop", CONTENTS).await?,
-            "from {from:?}"
-        );
+        let (expected, actual) =
+            (source.value("shop", CONTENTS).await?, target.value("shop", CONTENTS).await?);
+        ensure!(expected == actual, "from {from:?}: {expected:?} became {actual:?}");
     }
     Ok(())
 }

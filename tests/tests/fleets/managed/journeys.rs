@@ -12,7 +12,8 @@ use pgleap_tests::{managed, secrets};
 
 use crate::switchover::route_reads;
 
-const CONTENTS: &str = "SELECT md5(concat((SELECT array_agg(t ORDER BY station, at) FROM shop.measured t), \
+const CONTENTS: &str = "SELECT md5(concat( \
+    (SELECT array_agg((station, at, float8send(value)) ORDER BY station, at) FROM shop.measured), \
     (SELECT array_agg(t ORDER BY id) FROM shop.customers t), (SELECT array_agg(t ORDER BY customer) FROM shop.per_customer t), \
     (SELECT array_agg((sequencename, last_value) ORDER BY sequencename) FROM pg_sequences WHERE schemaname = 'shop')))";
 const PRIVILEGES: &str =

@@ -96,6 +96,7 @@ async fn roles_leave_the_provider_and_return() -> Result<()> {
     let mut options = managed::onto_patroni();
     options.fleet.new_patroni = None;
     options.fleet.old.nodes.truncate(1);
+    options.fleet.new_nodes.truncate(1);
     let mut scenario = begin(options).await?;
     let result = Box::pin(leave_and_return(&mut scenario)).await;
     scenario.explain(result).await?;

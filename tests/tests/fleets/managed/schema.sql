@@ -1,6 +1,6 @@
 -- Run by the provider's superuser in database postgres, which a managed target has already.
 CREATE SCHEMA rds_internal;
-CREATE TABLE rds_internal.heartbeat (at timestamptz);
+CREATE FUNCTION rds_internal.heartbeat() RETURNS int LANGUAGE sql AS 'SELECT 1';
 CREATE FUNCTION public.of_provider() RETURNS int LANGUAGE sql AS 'SELECT 1';
 GRANT EXECUTE ON FUNCTION public.of_provider TO rds_superuser;
 
