@@ -38,7 +38,8 @@ pub fn kept_wal(wal: &WalStatus) -> String {
         return format!("{what}: unknown: {}", kept.unknown);
     }
     let free = bytes(kept.free_bytes);
-    let mut text = format!("{what}: {}, {free} free", bytes(kept.bytes));
+    let left = if kept.is_budget { "left in the budget" } else { "free" };
+    let mut text = format!("{what}: {}, {free} {left}", bytes(kept.bytes));
     if let Some(seconds) = kept.full_in_seconds.filter(|seconds| *seconds < FORECAST_HORIZON) {
         text.push_str(&format!(", full in {} at this rate", self::seconds(seconds as f64)));
     }

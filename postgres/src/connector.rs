@@ -100,6 +100,14 @@ impl<'a> Connector<'a> {
             .map_err(|cause| self.error(&cause))
     }
 
+    /// Whether the server rejects this password of another role. Any other refusal says nothing about it.
+    pub async fn rejects(&self, role: &str, password: &str) -> Result<bool> {
+        let mut config = Config::new();
+        config.user(role).password(password).dbname(self.database).application_name("pgleap");
+        let opened = Session::open_at(&config, self.connect().await?, self.endpoint.clone()).await;
+        Ok(opened.is_err_and(|cause| self.error(&cause).has_sqlstate(&SqlState::INVALID_PASSWORD)))
+    }
+
     pub async fn session(&self) -> Result<Session> {
         // `check` explains a role that is not a superuser, and a server of another version.
         let refusals = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::UNDEFINED_OBJECT];

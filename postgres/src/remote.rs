@@ -80,6 +80,17 @@ pub fn join(role: &str) -> String {
     format!("DO {}", literal(&block))
 }
 
+/// From PostgreSQL 16 on, only its creator administers a role, and its memberships depend on that creator. So the owner of
+/// database `postgres` creates it if possible. That is the master user, who stays when the login is dropped.
+pub fn as_master_user(create_role: &str) -> String {
+    let block = format!(
+        "BEGIN PERFORM set_config('role', rolname, true) FROM pg_database JOIN pg_roles r ON r.oid = datdba \
+         WHERE datname = 'postgres' AND rolcreaterole AND pg_has_role(datdba, 'SET') AND pg_has_role(datdba, 'USAGE'); \
+         {create_role}; SET LOCAL ROLE NONE; END"
+    );
+    format!("DO {}", literal(&block))
+}
+
 /// Makes a statement do nothing if the server lacks what it names, or does not allow it.
 pub fn optional(statement: &str) -> String {
     let block = format!(

@@ -7,6 +7,7 @@ use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
 use pgleap_host::fence::{self, Fence, schedulers};
 use pgleap_host::state::fencing_tokens::FencingToken;
+use pgleap_postgres::remote::role_passwords;
 use pgleap_postgres::sql::ident;
 use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions};
 use pgleap_proto::Lsn;
@@ -116,6 +117,15 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         }
         None => (None, Vec::new()),
     };
+    if node.is_remote()
+        && let Err(error) = Box::pin(role_passwords::verify(node, session)).await
+    {
+        // A rollback must not depend on the file.
+        if view.side == Side::Old.into() {
+            return Err(error);
+        }
+        notes.push(error.message.clone());
+    }
     let _held = pgleap_host::fence::hold(node).await;
     let state = fence::state_by(session).await?;
     if let Some(operation) = state.operation() {

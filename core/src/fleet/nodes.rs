@@ -72,7 +72,10 @@ impl ClusterSpec {
             environment: self.new.environment.clone().into_iter().collect(),
             wal_dir: node.wal_dir.clone(),
             swaps_port: self.swaps_ports(),
-            remote: node.remote.as_ref().map(|login| remote(login, "", self.new.nodes.len())),
+            remote: node
+                .remote
+                .as_ref()
+                .map(|login| remote(login, &self.old.role_passwords, self.new.nodes.len())),
             patroni: None,
         }
     }

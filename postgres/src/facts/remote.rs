@@ -124,6 +124,12 @@ pub async fn read(
             let logins = roles.iter().filter(|row| row.get(1)).map(|row| row.get::<_, String>(0));
             facts.without_password =
                 logins.filter(|role| *role != node.superuser && !known.contains_key(role)).collect();
+            // The new cluster's roles may have other passwords before the start.
+            if !query.expect_absent
+                && let Err(error) = role_passwords::verify(node, session).await
+            {
+                facts.passwords_error = error.message.clone();
+            }
         }
         Err(error) => facts.passwords_error = error.to_string(),
     }

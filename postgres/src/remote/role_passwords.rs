@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use pgleap_common::conninfo::unescaped;
-use pgleap_proto::node::Node;
-use pgleap_system::error::{Code, Result, StepError};
+use pgleap_proto::node::{Node, Remote};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
+
+use crate::connector::Connector;
+use crate::sql::Session;
 
 /// A password or its verifier. It has no `Debug`, so that no log can contain it.
 pub struct Password(pub String);
@@ -21,8 +25,15 @@ impl Password {
     }
 }
 
-/// The passwords by role. A node without such a file has none. Errors never quote the file's content.
+/// The passwords by role. A host without the file knows none; the new cluster's need not have it.
 pub fn read(node: &Node) -> Result<BTreeMap<String, Password>> {
+    let is_missing =
+        |remote: &Remote| Path::new(&remote.role_passwords).try_exists().is_ok_and(|exists| !exists);
+    if node.remote.as_deref().is_some_and(is_missing) { Ok(BTreeMap::new()) } else { read_file(node) }
+}
+
+/// Errors never quote the file's content.
+fn read_file(node: &Node) -> Result<BTreeMap<String, Password>> {
     let Some(path) =
         node.remote.as_ref().map(|remote| &remote.role_passwords).filter(|path| !path.is_empty())
     else {
@@ -41,6 +52,31 @@ pub fn read(node: &Node) -> Result<BTreeMap<String, Password>> {
             "The file must belong to the agent's user, have mode 0600, and contain one line ROLE:PASSWORD for each role.",
         )
     })
+}
+
+/// Logs in once as each role with a plain password in the file, and fails if the server rejects any. The other cluster would
+/// reject these roles' clients.
+pub async fn verify(node: &Node, session: &Session) -> Result<()> {
+    let sql = "SELECT ARRAY(SELECT rolname::text FROM pg_roles \
+        WHERE rolcanlogin AND rolname <> session_user AND (rolvaliduntil < now()) IS NOT TRUE ORDER BY 1)";
+    let (passwords, connector) = (read_file(node)?, Connector::new(node, "postgres")?);
+    let roles: Vec<String> =
+        session.query_one(sql, &[]).await.with_context(|| "could not list the roles")?.get(0);
+    let mut rejected = Vec::new();
+    for role in roles {
+        if let Some(password) = passwords.get(&role).and_then(Password::plain)
+            && connector.rejects(&role, password).await?
+        {
+            rejected.push(role);
+        }
+    }
+    if rejected.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("node {} rejects the passwords in role_passwords for: {}", node.name, rejected.join(", "));
+    Err(StepError::new(Code::InvalidAgentConfiguration, message)
+        .with_hint(format!("Correct these lines on host {}, or remove them.", node.host)))
 }
 
 fn parse(text: &str) -> Result<BTreeMap<String, Password>, String> {

@@ -14,7 +14,6 @@ BEGIN
     WHEN {schema}.is_replicated(nspname) AND {schema}.logged(ARRAY[c.oid]) <> '{}'
       THEN size IS NOT NULL OR pg_relation_size(c.oid) > 0 OR c.oid IN (SELECT reader FROM {schema}.readers())
   END;
-  ALTER TABLE {copy}.state ADD total_bytes bigint;
   UPDATE {copy}.state SET total_bytes = (SELECT coalesce(sum((facts ->> 'bytes')::bigint), 0) FROM {schema}.tasks());
 END $$;
 

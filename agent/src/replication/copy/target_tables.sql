@@ -1,7 +1,7 @@
 -- The state of the initial copy of one database. The tables that wait for it are tasks of resync.sql.
 CREATE SCHEMA {copy};
 
-CREATE TABLE {copy}.state AS SELECT NULL::jsonb AS snapshots, 0::oid AS last_large_object;
+CREATE TABLE {copy}.state AS SELECT NULL::jsonb AS snapshots, 0::oid AS last_large_object, 0::bigint AS total_bytes;
 -- The tables of the present wave. While there is one, the subscription is disabled. `lsn` is set when it has all rows.
 CREATE TABLE {copy}.tables (relation oid PRIMARY KEY, task uuid NOT NULL, saved jsonb, lsn pg_lsn);
 -- The finished ranges. `writer` is the xmin of their rows; `lsn` and `horizon` belong to their snapshot.

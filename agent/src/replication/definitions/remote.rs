@@ -60,9 +60,30 @@ pub fn omit_unshared(all: &mut Definitions, logins: &[String]) {
                 // Whoever installs an extension owns its members.
                 && (object.kind != "details of extension" || part.aspect != "owner")
         });
+        if object.kind == "role" {
+            omit_administration(parts);
+        }
         object.kind != PASSWORD
     });
     omit_roles(all, logins);
+}
+
+/// For the parts of a role, as `omit_administration` in `globals/remote.rs`.
+fn omit_administration(parts: &mut Vec<Part>) {
+    let all = parts.clone();
+    let has = |subject: &str, text: &str| all.iter().any(|part| part.subject == subject && part.text == text);
+    let is =
+        |attribute: &str| all.iter().any(|part| part.aspect == "attributes" && part.text.contains(attribute));
+    if !is("CREATEROLE") {
+        return;
+    }
+    parts.retain_mut(|Part { subject, aspect, text, .. }| {
+        if aspect == "membership" {
+            text.clear();
+        }
+        let inherits = has(subject, "INHERIT TRUE") || !(has(subject, "INHERIT FALSE") || is("NOINHERIT"));
+        inherits || !has(subject, "SET FALSE")
+    });
 }
 
 fn omit_roles(all: &mut Definitions, roles: &[String]) {

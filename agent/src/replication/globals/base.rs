@@ -44,6 +44,9 @@ pub struct Progress {
     pub orphans: BTreeSet<String>,
     /// See [`super::versions::wider_attributes`].
     pub wider: BTreeSet<Key>,
+    /// See [`super::remote::missing_passwords`].
+    #[serde(default)]
+    pub without_password: BTreeSet<Key>,
     /// Whether the last merge has left work that a switchover has to try again.
     pub unfinished: bool,
 }

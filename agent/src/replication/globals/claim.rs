@@ -12,7 +12,7 @@ use pgleap_system::error::{Result, WithContext};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::error::SqlState;
 
-use super::state::{Key, Snapshot, State};
+use super::state::{Key, Property, Snapshot, State};
 use super::{copy, read, remote};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -112,7 +112,8 @@ impl Claim {
                     own.state.has_role(role) != self.found.has_role(role) && !created.contains(role);
                 is_renamed || foreign.contains(role) || created.contains(role) && key.database().is_none()
             };
-            !key.roles().any(is_kept)
+            // These come from the operator's file.
+            !key.roles().any(is_kept) && !matches!(key, Key::Property(_, Property::Password))
         });
         copy::apply(&session, own.state.clone(), Snapshot { state, ..own.clone() }, &own).await?;
 

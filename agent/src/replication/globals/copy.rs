@@ -105,8 +105,9 @@ pub(super) async fn apply(
         // The configuration files have what ALTER SYSTEM has set.
         let Action::Run(statements) = action else { continue };
         let can_wait = own.is_remote && !matches!(key, Key::Role(_));
+        let refusals = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::INVALID_GRANT_OPERATION];
         match remote::execute(session, &key, &statements).await {
-            Err(error) if can_wait && error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => continue,
+            Err(error) if can_wait && error.code().is_some_and(|code| refusals.contains(code)) => continue,
             ran => ran.with_context(|| format!("could not copy {}", super::Problem::new(&key, "").object))?,
         }
         base.copy(&key, &publisher.state);

@@ -1,5 +1,7 @@
 //! What differs if either primary is remote: the clusters have other administrators, and passwords cannot be read.
 
+use std::collections::BTreeSet;
+
 use pgleap_host::fence;
 use pgleap_postgres::remote::join;
 use pgleap_postgres::sql::Session;
@@ -7,7 +9,7 @@ use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 
 use super::state::{Key, Property, Snapshot, State, Value};
-use super::verifiers;
+use super::{Problem, verifiers};
 
 /// Removes the provider's roles from a remote node's snapshot, and adds the passwords that the operator supplies.
 pub async fn complete(session: &Session, node: &Node, snapshot: &mut Snapshot) -> Result<()> {
@@ -20,6 +22,13 @@ pub async fn complete(session: &Session, node: &Node, snapshot: &mut Snapshot) -
     snapshot.state.retain(|key, value| {
         !matches!((key, value), (Key::Membership { member, .. }, Value::Membership { inherit: false, .. }) if *member == node.superuser)
     });
+    omit_administration(&mut snapshot.state);
+    // The server has made the grants to a role's creator.
+    for (key, grantors) in &mut snapshot.grantors {
+        if matches!(key, Key::Membership { member, .. } if creates_roles(&snapshot.state, member)) {
+            grantors.retain(|grantor| !snapshot.provided.contains(grantor));
+        }
+    }
 
     let node = node.clone();
     let read = tokio::task::spawn_blocking(move || verifiers::read(&node)).await;
@@ -35,6 +44,50 @@ pub async fn complete(session: &Session, node: &Node, snapshot: &mut Snapshot) -
         }
     }
     Ok(())
+}
+
+fn creates_roles(state: &State, role: &str) -> bool {
+    state.property(role, Property::CreateRole).is_some()
+}
+
+/// Removes `ADMIN OPTION` from the roles that have `CREATEROLE`. Before PostgreSQL 16, they do not need it. From then on,
+/// a remote node's master user has it for every role, and nobody could grant it to that user again.
+pub fn omit_administration(state: &mut State) {
+    let full = state.clone();
+    state.retain(|key, value| match (key, value) {
+        (Key::Membership { member, .. }, Value::Membership { admin, inherit, set })
+            if creates_roles(&full, member) =>
+        {
+            *admin = false;
+            *inherit || *set
+        }
+        _ => true,
+    });
+}
+
+/// Reports the roles that were allowed to log in on a remote publisher during the operation, until their passwords are
+/// known. `found` remembers their keys from one merge to the next.
+pub fn missing_passwords(
+    found: &mut BTreeSet<Key>,
+    base: &State,
+    publisher: &Snapshot,
+    own: &Snapshot,
+) -> Vec<Problem> {
+    let is_missing = |key: &&Key| {
+        let Key::Property(role, Property::Login) = key else { return false };
+        let is_known =
+            [publisher, own].iter().any(|server| server.state.property(role, Property::Password).is_some());
+        let uses_iam =
+            publisher.state.contains_key(&Key::Membership { role: "rds_iam".into(), member: role.clone() });
+        publisher.is_remote
+            && (found.contains(key) || !base.contains_key(key))
+            && rule(key, publisher, own) == Rule::Usual
+            && !(is_known || uses_iam)
+    };
+    *found = publisher.state.keys().filter(is_missing).cloned().collect();
+    let reason =
+        "its password cannot be read, so it could not log in there; add the role to the role_passwords file";
+    found.iter().map(|key| Problem::new(key, reason)).collect()
 }
 
 /// Between two remote nodes, each login stands for the other. `state` is one of the publisher.

@@ -12,7 +12,11 @@ use super::state::{Key, Privilege, Property, RETIRED_ROLE, Snapshot, State, Valu
 pub fn change(key: &Key, base: &State, publisher: &Snapshot, own: &Snapshot) -> Vec<String> {
     let value = publisher.state.get(key);
     match key {
-        Key::Role(role) if value.is_some() => vec![format!("CREATE ROLE {}", ident(role))],
+        Key::Role(role) if value.is_some() => {
+            let create = format!("CREATE ROLE {}", ident(role));
+            let needs_creator = own.is_remote && PgVersion(own.major).has(Feature::GrantOptions);
+            vec![if needs_creator { pgleap_postgres::remote::as_master_user(&create) } else { create }]
+        }
         Key::Role(role) => vec![
             format!("ALTER ROLE {} NOLOGIN PASSWORD NULL", ident(role)),
             format!("COMMENT ON ROLE {} IS {}", ident(role), literal(RETIRED_ROLE)),

@@ -159,6 +159,10 @@ impl Subscriber {
         };
         let mut publisher: Snapshot = decode(&snapshot)?;
         let mut initial: Option<Initial> = reply.initial.as_deref().map(decode).transpose()?;
+        if self.node.is_remote() {
+            remote::omit_administration(&mut publisher.state);
+            initial.iter_mut().for_each(|initial| remote::omit_administration(&mut initial.state));
+        }
         let mut problems = versions::reduce(&mut publisher.state, self.node.major);
         if let Some(initial) = &mut initial {
             versions::reduce(&mut initial.state, self.node.major);
@@ -191,6 +195,12 @@ impl Subscriber {
             &progress.base,
             &publisher,
             self.node.major,
+        ));
+        problems.extend(remote::missing_passwords(
+            &mut progress.without_password,
+            &progress.base,
+            &publisher,
+            &own,
         ));
         let mut merging =
             Merging { subscriber: self, pass, publisher, own, progress, problems, has_conflict: false };

@@ -93,7 +93,9 @@ BEGIN
       CONTINUE WHEN to_regrole(quote_ident(one.name)) IS NULL OR one.name ^@ 'pg_' OR {schema}.is_powerful(one.name);
     END IF;
     PERFORM {schema}.have_role(one.name);
-    CONTINUE WHEN pg_has_role(role, one.name::name, 'MEMBER')
+    -- A remote node's master user is a member of every role, if only to administer it.
+    CONTINUE WHEN pg_has_role(role, one.name::name,
+        CASE WHEN one.inherits AND has_options AND {schema}.is_restricted() THEN 'USAGE' ELSE 'MEMBER' END)
       OR NOT one.inherits AND NOT has_options AND (SELECT rolinherit FROM pg_roles WHERE rolname = role);
     EXECUTE format('GRANT %I TO %I', one.name, role)
       || CASE WHEN has_options THEN ' WITH INHERIT ' || one.inherits ELSE '' END;
@@ -104,6 +106,11 @@ BEGIN
     revoke := revoke || format('REVOKE CREATE ON DATABASE %I FROM %I', current_database(), role);
   END IF;
   RETURN revoke;
+END $$;
+
+CREATE FUNCTION {schema}.create_role(statement text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE statement;
 END $$;
 
 -- A statement may name a role before the agent has created or renamed it. Roles that are older than the operation have
@@ -118,8 +125,10 @@ DECLARE
 BEGIN
   IF EXISTS (SELECT FROM pg_authid WHERE rolname = role::name) THEN RETURN; END IF;
   BEGIN
-    EXECUTE CASE WHEN former IS NOT NULL THEN format('ALTER ROLE %I RENAME TO %I', former, role)
-      ELSE format('CREATE ROLE %1$I; COMMENT ON ROLE %1$I IS %2$L', role, {placeholder_role}) END;
+    IF former IS NOT NULL THEN EXECUTE format('ALTER ROLE %I RENAME TO %I', former, role);
+    ELSE
+      PERFORM {schema}.create_role(format('CREATE ROLE %1$I; COMMENT ON ROLE %1$I IS %2$L', role, {placeholder_role}));
+    END IF;
   EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL;
   END;
 END $$;

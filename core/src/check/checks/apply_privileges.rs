@@ -10,7 +10,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[],
     verifies: "No ordinary role's code can run as superuser on a subscriber.",
     why: "Before PostgreSQL 16, an apply worker runs constraints, index expressions and replica triggers as superuser. The old cluster is a subscriber after a switchover.",
-    hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends.",
+    hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends. On a remote node, they could become only pgleap's login.",
     run,
 };
 

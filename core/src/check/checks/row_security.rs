@@ -20,6 +20,10 @@ fn run(view: &View<'_>) -> Verdict {
     let logins = [&view.cluster.old.replication.user, &view.cluster.new.replication.user];
     for database in databases(view).into_iter().flatten() {
         for login in database.row_security_logins.iter().filter(|login| logins.contains(login)) {
+            // It has the owners' privileges.
+            if view.cluster.old.is_remote() && *login == view.cluster.old.superuser {
+                continue;
+            }
             // Not a warning, because most operations never resynchronize these tables.
             problems.push(Problem::note(
                 format!("database \"{}\"", database.name),

@@ -5,6 +5,7 @@ mod fence;
 mod journeys;
 mod one_machine;
 mod plan;
+mod roles;
 mod schema;
 mod sync;
 mod watch;

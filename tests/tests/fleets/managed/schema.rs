@@ -12,7 +12,7 @@ const CAN_CONNECT: &str = "SELECT 1 WHERE has_database_privilege('clerk', 'shop'
 const ONE: &str = "md511111111111111111111111111111111";
 const TWO: &str = "md522222222222222222222222222222222";
 
-fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
+pub(super) fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
     let path = fleet.base.join(ROLE_PASSWORDS);
     let text = std::fs::read_to_string(&path)?;
     let mut kept = String::from_iter(text.split_inclusive('\n').filter(|line| !line.starts_with("clerk:")));
@@ -85,7 +85,9 @@ async fn copy_and_cancel(scenario: &Scenario) -> Result<()> {
 
     new.execute("postgres", "CREATE ROLE of_operator").await?;
     new.execute("postgres", "CREATE DATABASE of_operator OWNER postgres").await?;
-    scenario.cancel().await?;
+    // That database is a hole in the fence, and is kept even with consent.
+    let losses = ["--accept", "loss:uninspected:n1", "--accept", "loss:database:of_operator"];
+    fleet.pgleap_ok(&[&["cancel", &fleet.name, "--yes", "--wait"][..], &losses].concat()).await?;
     new.execute("postgres", "DROP ROLE of_operator").await?;
     new.execute("postgres", "DROP DATABASE of_operator").await?;
     found.require_same(&Snapshot::take(&fleet.base, new).await?)

@@ -6,7 +6,7 @@ GRANT EXECUTE ON FUNCTION public.of_provider TO rds_superuser;
 
 SET ROLE postgres;
 CREATE ROLE "Ten; ""ant";
-CREATE ROLE clerk LOGIN IN ROLE rds_password;
+CREATE ROLE clerk LOGIN PASSWORD 'plain: ünd \' IN ROLE rds_password;
 ALTER ROLE clerk SET work_mem = '7MB';
 GRANT "Ten; ""ant", clerk TO postgres;
 CREATE EXTENSION hstore;

@@ -163,6 +163,7 @@ async fn slots_are_dropped_at_the_end_of_their_budget() -> Result<()> {
             until_reported(scenario, code).await?;
         }
         old.until(database, "SELECT 1 FROM pg_replication_slots HAVING count(*) = 0").await?;
+        set_subscription(scenario, "ENABLE").await?;
         scenario.cancel().await
     })
     .await

@@ -1,13 +1,16 @@
 //! Claims an empty remote node for a copy or its rehearsal, and returns it to the state in which it was found.
 
+use std::time::Duration;
+
 use pgleap_host::fence;
 use pgleap_postgres::remote::optional;
-use pgleap_postgres::sql::{self, Session, ident, literal};
+use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_postgres::{is_providers_database, labels, subscriptions};
 use pgleap_proto::node::Node;
 use pgleap_system::context::{Context, REHEARSAL};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::wait::Wait;
 
 use super::provider;
 use crate::replication::copy::schema;
@@ -18,6 +21,7 @@ pub const SCRATCH: &str = "pgleap_rehearsal";
 /// The key of the record that names the operation for other agents.
 const LABEL: &str = "claimed by";
 
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK: &str = "SET lock_timeout = '10min'; SELECT pg_advisory_lock(hashtext('pgleap claim'))";
 const OBJECTS: &str = include_str!("objects.sql");
 const FOUND: &str = "SELECT ARRAY(SELECT oid FROM pg_extension), (SELECT min(oid) FROM pg_largeobject_metadata), \
@@ -194,12 +198,17 @@ impl<'a> Instance<'a> {
     }
 
     async fn disconnect(&self, database: &str, condition: &str) -> Result<()> {
-        self.execute(&format!(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid \
-             WHERE datname = {} AND pid <> pg_backend_pid() AND {condition}",
-            literal(database)
-        ))
-        .await
+        let terminate = format!(
+            "SELECT ARRAY(SELECT pid FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid WHERE CASE \
+               WHEN datname::text = $1 AND pid <> pg_backend_pid() AND {condition} THEN pg_terminate_backend(pid) END)"
+        );
+        let row = self.server.query_one(&terminate, &[&database]).await.with_context(|| self.context())?;
+        let (pids, wait): (Vec<i32>, _) = (row.get(0), Wait::of(EXIT_TIMEOUT));
+        let running = "SELECT FROM pg_stat_activity WHERE pid = ANY ($1)";
+        while self.server.execute(running, &[&pids]).await.with_context(|| self.context())? > 0
+            && wait.again().await
+        {}
+        Ok(())
     }
 
     /// Removes everything that the copy has created, but keeps the claim and the fence.
@@ -224,7 +233,8 @@ impl<'a> Instance<'a> {
     /// The database was empty behind the fence, so all of its content is the copy's.
     async fn clear(&self, name: &str, found: &FoundDatabase, tag: &str, evidence: Evidence) -> Result<()> {
         let context = || format!("could not empty database \"{name}\" of node {}", self.node.name);
-        self.disconnect(name, "rolname = session_user AND backend_xid IS NOT NULL").await?;
+        // Idle sessions have temporary functions of the copy's roles.
+        self.disconnect(name, "rolname = session_user AND backend_type = 'client backend'").await?;
         let session = sql::connect(self.node, name).await?;
         subscriptions::drop_without_slot(&session, tag).await?;
         for row in session.query(OBJECTS, &[&found.extensions]).await.with_context(context)? {

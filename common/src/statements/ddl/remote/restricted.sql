@@ -42,6 +42,15 @@ EXCEPTION WHEN unique_violation THEN
   RAISE serialization_failure USING MESSAGE = format('role "%s" was granted concurrently', role);
 END $$;
 
+-- See `as_master_user` in postgres/src/remote.rs.
+CREATE OR REPLACE FUNCTION {schema}.create_role(statement text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.run_as(rolname, statement, '{}') FROM pg_database JOIN pg_roles r ON r.oid = datdba
+  WHERE datname = 'postgres' AND rolcreaterole
+    AND CASE WHEN {schema}.major() >= 16 THEN pg_has_role(datdba, 'SET') AND pg_has_role(datdba, 'USAGE') END;
+  IF NOT FOUND THEN EXECUTE statement; END IF;
+END $$;
+
 -- The new owner needs CREATE on the object's schema, if only for a moment.
 CREATE OR REPLACE FUNCTION {schema}.give(object text, of_schema text, owner name) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE privilege text;

@@ -60,7 +60,7 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
         "roles",
         When::Always,
         "a password that changes on a remote primary is not replicated, nor are attributes and settings that the login may not set",
-        "Change such passwords in role_passwords too, or on both clusters.",
+        "Change such passwords in role_passwords too. A switchover tests those that are not verifiers.",
     ),
     (
         "schema",

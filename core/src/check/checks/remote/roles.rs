@@ -44,7 +44,12 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
         if *side == Side::Old {
-            problems.extend(passwords(view, &primary).into_iter().chain(elevated(view, &primary)));
+            problems.extend(
+                passwords(view, &primary)
+                    .into_iter()
+                    .chain(elevated(view, &primary))
+                    .chain(shared(view, &primary)),
+            );
         }
     }
     Some(problems)
@@ -56,7 +61,7 @@ fn passwords(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
         file => file,
     };
     let hint = format!(
-        "On host {}, add a line ROLE:PASSWORD for each role to {file}. The file needs mode 0600.",
+        "On host {}, write each role's present password as a line ROLE:PASSWORD to {file}. The file needs mode 0600.",
         old.node.host
     );
     if !old.remote.passwords_error.is_empty() {
@@ -72,6 +77,28 @@ fn passwords(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
             roles.join(", ")
         );
         Problem::warning(old.subject(), message, hint)
+    })
+}
+
+/// An undo could not restore the password of a role that the new server has already.
+fn shared(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
+    let new = Primary::of(view, Side::New)?;
+    let roles = new
+        .remote
+        .roles
+        .iter()
+        .filter(|role| old.remote.roles.contains(role) && **role != new.node.superuser);
+    let roles = Vec::from_iter(roles.cloned());
+    (!roles.is_empty()).then(|| {
+        let message = format!(
+            "these roles exist on both servers, and keep their present passwords here: {}",
+            few(&roles)
+        );
+        Problem::warning(
+            new.subject(),
+            message,
+            "If clients log in as one of them, give it the old server's password.",
+        )
     })
 }
 
