@@ -47,9 +47,15 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Omits the provider's objects, the fence, and the salts of passwords that the operator has supplied.
+/// Omits the provider's objects, the fence, the grants to a role's creator, and the salts of supplied passwords.
 fn of_application(line: String) -> Option<String> {
-    let others = ["\"rds", &format!("\"{OWN_SUPERUSER}\""), " ON DATABASE \"", "\"pg_catalog\".\"pg_"];
+    let others = [
+        "\"rds",
+        &format!("\"{OWN_SUPERUSER}\""),
+        " ON DATABASE \"",
+        "\"pg_catalog\".\"pg_",
+        "TO \"postgres\" WITH ADMIN OPTION, INHERIT FALSE, SET FALSE",
+    ];
     (!others.iter().any(|text| line.contains(text))).then(|| line.split(" PASSWORD '").take(1).collect())
 }
 
@@ -71,7 +77,13 @@ async fn describe_public_schemas(server: &Server, lines: &mut Vec<String>) -> Re
 fn lines(dump: &str) -> Vec<String> {
     let mut all = Vec::new();
     let (mut database, mut object) = ("", "");
-    for line in dump.lines() {
+    let mut lines = dump.lines();
+    while let Some(line) = lines.next() {
+        // A remote node's record has a second line.
+        if line.starts_with("COMMENT ON ROLE \"pgleap_record_") {
+            lines.next();
+        }
+        let line = line.split_once(" GRANTED BY ").map_or(line, |(grant, _)| grant);
         if let Some(name) = line.strip_prefix("-- Database ") {
             (database, object) = (name, "");
         } else if let Some(name) = line.strip_prefix("-- Name: ").or(line.strip_prefix("-- Data for Name: "))
@@ -98,12 +110,7 @@ fn lines(dump: &str) -> Vec<String> {
             continue;
         }
         // From 16 on, memberships have options, and views do not qualify the columns of their only table.
-        let line = line
-            .replace(" WITH INHERIT TRUE", "")
-            .replace(", INHERIT TRUE", "")
-            .split(" GRANTED BY ")
-            .take(1)
-            .collect::<String>();
+        let line = line.replace(" WITH INHERIT TRUE", "").replace(", INHERIT TRUE", "");
         // From 18 on, NOT NULL constraints have names. Each node has its own directory for a tablespace.
         let line = match line.split_once(" CONSTRAINT ").zip(line.split_once("_not_null\"")) {
             Some(((before, _), (_, after))) => format!("{before}{after}"),
