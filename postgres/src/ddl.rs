@@ -76,7 +76,8 @@ pub async fn maintain(session: &Session, schema: &str, is_publisher: bool) -> Re
 /// or index that makes it change those may still arrive.
 pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_seclabel WHERE provider = 'pgleap') \
-        OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' AND pg_has_role(proowner, session_user, 'USAGE')) \
+        OR EXISTS (SELECT FROM pg_proc WHERE proname = 'relax_domains' \
+          AND pg_has_role(proowner, session_user, 'USAGE')) \
         AND EXISTS (SELECT FROM pg_type WHERE typtype = 'd' AND oid >= 16384 UNION ALL SELECT FROM pg_proc \
           WHERE oid >= 16384 AND prolang > 13 AND prorettype <> 'trigger'::regtype \
           AND pronamespace::regnamespace::text !~ '^(pgleap|pg_temp)_')";

@@ -14,7 +14,8 @@ use super::sql::Session;
 pub const ROLE_PREFIX: &str = "pgleap_record_";
 
 /// From PostgreSQL 16 on, `CREATEROLE` gives no power over other roles, so only roles that the login has created count.
-const IN_ROLES: &str = "SELECT split_part(description, chr(10), 1) AS key, split_part(description, chr(10), 2) AS value \
+const IN_ROLES: &str = "SELECT split_part(description, chr(10), 1) AS key, \
+      split_part(description, chr(10), 2) AS value \
     FROM pg_roles r JOIN pg_shdescription ON objoid = r.oid AND classoid = 'pg_authid'::regclass \
     WHERE starts_with(rolname, 'pgleap_record_') AND (current_setting('server_version_num')::int < 160000 \
       OR NOT EXISTS (SELECT FROM pg_auth_members WHERE roleid = r.oid AND pg_get_userbyid(member) <> session_user))";

@@ -35,4 +35,4 @@ pub mod unread;
 pub mod upstream;
 pub mod wire;
 
-pub use server::{LocalHost, Server, ServerId};
+pub use server::{LocalHost, Server, ServerId, client_program, pg_dump};

@@ -1,15 +1,10 @@
-//! Logins and client programs for a server without an agent of its own, and what belongs to its provider.
+//! Logins for a server without an agent of its own, and what belongs to its provider.
 
 pub mod role_passwords;
 
-use std::path::Path;
-
-use pgleap_common::statements::event_triggers::quiet_login;
-use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::node::Conninfo;
 use pgleap_system::error::{Code, Result, StepError};
-use pgleap_system::program::Program;
 
-use crate::LocalHost;
 use crate::libpq::Parameters;
 use crate::sql::{ident, literal};
 
@@ -112,41 +107,4 @@ pub fn password(login: &Conninfo, database: &str) -> Result<String> {
             "Add the line {host}:{port}:*:{user}:PASSWORD. The file must belong to the agent's user and have mode 0600."
         ))
     })
-}
-
-/// A client program of any node, such as `psql`, with the node's environment.
-pub fn client_program(node: &Node, name: &str) -> Program {
-    let mut program = Program::new(Path::new(&node.bin_dir).join(name));
-    program.ordered = true;
-    program.env.extend(node.environment.iter().map(|(k, v)| (k.clone(), v.clone())));
-    program
-}
-
-/// Dumps a database of any node in the custom format, without its subscriptions.
-pub fn pg_dump(node: &Node, database: &str) -> Program {
-    let options = "-c standard_conforming_strings=on -c role=none";
-    let program = client_program(node, "pg_dump")
-        .args([
-            "--format=custom",
-            "--no-subscriptions",
-            "--quote-all-identifiers",
-            "-w",
-            "-U",
-            &node.superuser,
-        ])
-        // As an argument, a name could be a connection string. The owner controls the database's settings.
-        .env("PGDATABASE", database);
-    match node.remote_login() {
-        None => program
-            .args(["-h", &node.socket_dir, "-p", &LocalHost::of(node).port().to_string()])
-            .env("PGOPTIONS", format!("{options} {}", quiet_login(node.major))),
-        Some(login) => program
-            .args(["-h", &login.host, "-p", &login.port.to_string()])
-            .env("PGPASSFILE", login.passfile)
-            .env("PGSSLMODE", login.sslmode)
-            .env("PGSSLROOTCERT", login.sslrootcert)
-            .env("PGCONNECT_TIMEOUT", "10")
-            .env("PGAPPNAME", "pgleap")
-            .env("PGOPTIONS", options),
-    }
 }

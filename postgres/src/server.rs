@@ -1,8 +1,9 @@
-//! A server is reached by SQL. Its files and programs are available only if it runs on this host.
+//! A server is reached by SQL. Its files and server programs are available only if it runs on this host.
 
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError};
 use pgleap_system::program::Program;
@@ -92,6 +93,43 @@ impl<'a> LocalHost<'a> {
 
     /// A program of the node's binaries, with the node's environment.
     pub fn program(self, name: &str) -> Program {
-        crate::remote::client_program(self.0, name)
+        client_program(self.0, name)
+    }
+}
+
+/// A client program of any node, such as `psql`, with the node's environment.
+pub fn client_program(node: &Node, name: &str) -> Program {
+    let mut program = Program::new(Path::new(&node.bin_dir).join(name));
+    program.ordered = true;
+    program.env.extend(node.environment.iter().map(|(k, v)| (k.clone(), v.clone())));
+    program
+}
+
+/// Dumps a database of any node in the custom format, without its subscriptions.
+pub fn pg_dump(node: &Node, database: &str) -> Program {
+    let options = "-c standard_conforming_strings=on -c role=none";
+    let program = client_program(node, "pg_dump")
+        .args([
+            "--format=custom",
+            "--no-subscriptions",
+            "--quote-all-identifiers",
+            "-w",
+            "-U",
+            &node.superuser,
+        ])
+        // As an argument, a name could be a connection string. The owner controls the database's settings.
+        .env("PGDATABASE", database);
+    match node.remote_login() {
+        None => program
+            .args(["-h", &node.socket_dir, "-p", &LocalHost::of(node).port().to_string()])
+            .env("PGOPTIONS", format!("{options} {}", quiet_login(node.major))),
+        Some(login) => program
+            .args(["-h", &login.host, "-p", &login.port.to_string()])
+            .env("PGPASSFILE", login.passfile)
+            .env("PGSSLMODE", login.sslmode)
+            .env("PGSSLROOTCERT", login.sslrootcert)
+            .env("PGCONNECT_TIMEOUT", "10")
+            .env("PGAPPNAME", "pgleap")
+            .env("PGOPTIONS", options),
     }
 }

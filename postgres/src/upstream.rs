@@ -164,8 +164,7 @@ pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRe
         Kind::Sql(database) | Kind::Client(database) => (Some(database), ""),
     };
     let target = format!("{} {TIMEOUTS} {replication}", conninfo(login, database, "pgleap"));
-    let psql =
-        crate::remote::client_program(node, "psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let psql = crate::client_program(node, "psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
     let psql = psql.args(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
     Ok(match kind {
         Kind::Physical | Kind::Client(_) => psql,

@@ -3,8 +3,7 @@
 use futures::future::join_all;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_host::fence;
-use pgleap_postgres::remote::client_program;
-use pgleap_postgres::{facts, sql};
+use pgleap_postgres::{client_program, facts, sql};
 use pgleap_proto::agent::{NodeFacts, NodeQuery};
 use pgleap_proto::node::Node;
 use pgleap_system::config::AgentConfig;

@@ -27,7 +27,8 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
                coalesce(state, ''), coalesce(query, ''), \
                xact_start IS NOT NULL AND clock_timestamp() - xact_start > $2::bigint * interval '1 millisecond' \
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
-               AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR $4 AND usename = session_user OR EXISTS (SELECT \
+               AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR $4 AND usename = session_user \
+                 OR EXISTS (SELECT \
                  FROM pg_replication_slots WHERE active_pid = pid AND starts_with(slot_name::text, 'pgleap_')))) \
                AND NOT ($4 AND usesysid IN (SELECT oid FROM pg_roles WHERE rolsuper)) \
                AND (pid = ANY ($1::int[]) OR ($3 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \

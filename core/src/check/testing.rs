@@ -40,7 +40,7 @@ pub fn movable() -> Case {
 /// The cluster of a fleet file, with healthy facts.
 pub fn of_file(toml: &str) -> Case {
     let fleet = crate::fleet::parse(toml, "ledger.toml").unwrap();
-    of(fleet.cluster("ledger").unwrap().clone())
+    of(fleet.clusters[0].clone())
 }
 
 /// The same cluster, moved to its new hosts within its major.

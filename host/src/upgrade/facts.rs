@@ -99,7 +99,8 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
         )
     })?;
     let (data_checksums, wal_segment_size, mode, settings) = if seed.is_remote() {
-        let sql = "SELECT current_setting('data_checksums')::boolean, pg_size_bytes(current_setting('wal_segment_size'))";
+        let sql = "SELECT current_setting('data_checksums')::boolean, \
+            pg_size_bytes(current_setting('wal_segment_size'))";
         let row = session.query_one(sql, &[]).await.with_context(context)?;
         (row.get(0), row.get::<_, i64>(1).unsigned_abs(), 0, Vec::new())
     } else {

@@ -29,7 +29,8 @@ pub fn readable<'a>(session: &Session, query: &'a str) -> Cow<'a, str> {
             ", pg_subscription AS (SELECT coalesce( \
                (SELECT min(subid) FROM pg_stat_subscription w JOIN ({}) AS record ON value = subid::text \
                 WHERE w.subname = s.subname AND key = format('subscription %s in %s.', s.subname, subdbid)), \
-               (SELECT min(subid) FROM pg_stat_subscription w WHERE w.subname = s.subname HAVING min(subid) = max(subid)), \
+               (SELECT min(subid) FROM pg_stat_subscription w WHERE w.subname = s.subname \
+                HAVING min(subid) = max(subid)), \
                0) AS oid, subdbid, subname, subowner, subenabled, subslotname, subpublications \
              FROM pg_catalog.pg_subscription s)",
             labels::query(session)

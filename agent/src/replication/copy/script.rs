@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
-use pgleap_postgres::remote;
 use pgleap_postgres::sql::Session;
+use pgleap_postgres::{client_program, pg_dump};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 
@@ -74,7 +74,7 @@ pub(super) async fn dump(
         std::fs::write(&list, numbers).with_context(context)?;
         let archive = if first.mode == Mode::Plain { &plain } else { &binary };
         // Before 11.6, `-f -` names a file rather than the standard output.
-        let restore = remote::client_program(node, "pg_restore")
+        let restore = client_program(node, "pg_restore")
             .args(for_subscriber)
             .args(node.is_remote().then_some("--no-tablespaces"));
         restore.args(["--schema-only", "--use-list", &list, "-f", &output, archive]).run().await?;
@@ -91,12 +91,10 @@ async fn write_archive(
     mode: Mode,
     file: &str,
 ) -> Result<Vec<Entry>> {
-    let dump =
-        remote::pg_dump(node, database).args((mode == Mode::BinaryUpgrade).then_some("--binary-upgrade"));
+    let dump = pg_dump(node, database).args((mode == Mode::BinaryUpgrade).then_some("--binary-upgrade"));
     let dump = dump.args(["--schema-only", "--encoding", encoding, "--no-sync", "--lock-wait-timeout=10s"]);
     dump.args(options.iter().map(String::as_str)).args(["-f", file]).run().await?;
-    let list =
-        remote::client_program(node, "pg_restore").args(["--list", "--verbose", file]).run().await?.stdout;
+    let list = client_program(node, "pg_restore").args(["--list", "--verbose", file]).run().await?.stdout;
     let mut entries = Vec::<Entry>::new();
     for (number, rest) in list.lines().filter_map(|line| line.split_once(';')) {
         if number.parse::<u32>().is_ok() {

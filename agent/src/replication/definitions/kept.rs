@@ -65,7 +65,8 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
     // An older record would be wrong from now on.
     remove(state_dir, operation, state, node)?;
     let sql = concat!(
-        "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT ",
+        "SELECT datname::text FROM pg_database \
+         WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT ",
         pgleap_postgres::is_providers_database!()
     );
     let rows = sql::connect_any(node)

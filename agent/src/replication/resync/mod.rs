@@ -15,7 +15,6 @@ mod tasks;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use pgleap_common::statements::schema_of;
@@ -195,10 +194,10 @@ impl Resync<'_> {
 
     /// The first line of the error at which the database's apply worker fails, if that can be found.
     async fn apply_error(&self, tasks: &Tasks, workers: &mut ApplyWatch, started: Instant) -> Option<String> {
-        let data_dir = Path::new(&self.params.node.as_ref()?.data_dir);
+        let node = self.params.node.as_ref()?;
         let now_us = i64::try_from(started.elapsed().as_micros()).ok()?;
         let states =
-            workers.observe(&tasks.session, &self.params.subscription, data_dir, now_us).await.ok()?;
+            workers.observe_node(&tasks.session, &self.params.subscription, node, now_us).await.ok()?;
         states.into_iter().find(|state| state.database == tasks.database)?.error.into_iter().next()
     }
 

@@ -129,8 +129,7 @@ impl File {
     }
 
     async fn dump(&mut self, node: &Node, database: &str) -> Result<()> {
-        let (program, context) =
-            (pgleap_postgres::remote::pg_dump(node, database), || "could not run pg_dump");
+        let (program, context) = (pgleap_postgres::pg_dump(node, database), || "could not run pg_dump");
         program.check()?;
         let mut command = tokio::process::Command::from(program.command());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

@@ -141,7 +141,8 @@ pub(in crate::step) async fn tables(node: &Node) -> Result<Vec<(String, Vec<u32>
         pgleap_postgres::is_providers_database!()
     );
     let relations = "SELECT ARRAY(SELECT oid FROM pg_catalog.pg_class \
-        WHERE relkind IN ('r', 'm') AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE') ORDER BY relpages DESC)";
+        WHERE relkind IN ('r', 'm') AND relpersistence <> 't' AND pg_has_role(relowner, 'USAGE') \
+        ORDER BY relpages DESC)";
     let rows = sql::connect_any(node).await?.query(databases, &[]).await.with_context(context)?;
     let mut all = Vec::new();
     for row in rows {

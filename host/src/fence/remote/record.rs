@@ -31,7 +31,8 @@ const UNFENCED_PRIVILEGES: &str = "(SELECT nullif(ARRAY( \
       FROM aclexplode(nullif(coalesce(d.datacl, acldefault('d', d.datdba)), '{}')) AS e \
       WHERE (e.privilege_type = 'CONNECT' AND fence -> 'closed' ? d.oid::text \
         AND fence -> 'logins' ? e.grantee::text) IS NOT TRUE \
-      UNION ALL SELECT makeaclitem(coalesce(g.grantee, d.datdba), coalesce(g.grantor, d.datdba), 'CONNECT', g.is_grantable) \
+      UNION ALL \
+      SELECT makeaclitem(coalesce(g.grantee, d.datdba), coalesce(g.grantor, d.datdba), 'CONNECT', g.is_grantable) \
       FROM jsonb_to_recordset(fence -> 'grants') AS g(database oid, grantor oid, grantee oid, is_grantable bool) \
       WHERE g.database = d.oid), '{}') \
     FROM (SELECT ({record}) OFFSET 0) AS saved(fence))";
@@ -40,7 +41,8 @@ const SETTINGS: &str = "FROM pg_db_role_setting s";
 const UNFENCED_SETTINGS: &str = "FROM (SELECT setdatabase, setrole, ARRAY( \
       SELECT e FROM unnest(setconfig) AS e WHERE g.database IS NULL OR e !~ '^default_transaction_read_only=' \
       UNION ALL SELECT 'default_transaction_read_only=' || g.value WHERE g.value IS NOT NULL) AS setconfig \
-    FROM pg_db_role_setting LEFT JOIN jsonb_to_recordset(({record}) -> 'settings') AS g(database oid, role oid, value text) \
+    FROM pg_db_role_setting \
+      LEFT JOIN jsonb_to_recordset(({record}) -> 'settings') AS g(database oid, role oid, value text) \
       ON (g.database, g.role) = (setdatabase, setrole)) s";
 
 pub(super) fn expand(sql: &str) -> String {

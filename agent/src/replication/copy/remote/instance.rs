@@ -174,7 +174,11 @@ impl<'a> Instance<'a> {
             "CREATE DATABASE {SCRATCH} TEMPLATE template0 {options} ALLOW_CONNECTIONS false"
         ))
         .await?;
-        self.execute(&format!("REVOKE CONNECT ON DATABASE {SCRATCH} FROM PUBLIC; ALTER DATABASE {SCRATCH} ALLOW_CONNECTIONS true")).await
+        self.execute(&format!(
+            "REVOKE CONNECT ON DATABASE {SCRATCH} FROM PUBLIC; \
+             ALTER DATABASE {SCRATCH} ALLOW_CONNECTIONS true"
+        ))
+        .await
     }
 
     async fn drop_databases(&self, claim: &Claim, tag: &str, evidence: Evidence) -> Result<()> {

@@ -1,4 +1,4 @@
--- The statements that give another database this one's schema public, whatever the version and the provider have made it.
+-- The statements that give another database this one's schema public, whatever its version and provider.
 SELECT statement FROM (
   SELECT 0, 'DROP SCHEMA IF EXISTS public' WHERE to_regnamespace('public') IS NULL
   UNION ALL

@@ -1,4 +1,4 @@
--- The settings of a remote node that also make sense on another host, without the provider's libraries and their settings.
+-- The settings of a remote node that also make sense on another host, without those of the provider's libraries.
 WITH libraries AS (
   SELECT library, place
   FROM regexp_split_to_table(translate(current_setting('shared_preload_libraries'), '"', ''), '\s*,\s*')
@@ -12,8 +12,10 @@ UNION ALL
 SELECT name, current_setting(name) FROM pg_settings
 WHERE source IN ('configuration file', 'command line') AND CASE
   WHEN name ~ '[.]' THEN EXISTS (SELECT FROM libraries WHERE split_part(name, '.', 1) IN (library, substr(library, 4)))
-  ELSE name !~ '^(log_|logging_|syslog_|ssl|krb_|unix_|archive_|recovery_|bonjour|huge_page|primary_|synchronized?_standby)'
+  ELSE name !~ '^(log_|logging_|syslog_|ssl|krb_|unix_|archive_|recovery_|bonjour|huge_page|primary_)'
+    AND name !~ '^synchron(ous|ized)_standby'
     AND name !~ '_(files?|directory|path|command|libraries|tablespaces?|memory_type)$'
     -- A provider's storage may make the first three unnecessary.
-    AND name NOT IN ('fsync', 'full_page_writes', 'wal_sync_method', 'listen_addresses', 'max_stack_depth', 'jit_provider')
+    AND name NOT IN ('fsync', 'full_page_writes', 'wal_sync_method', 'listen_addresses',
+      'max_stack_depth', 'jit_provider')
 END

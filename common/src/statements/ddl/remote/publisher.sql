@@ -167,7 +167,8 @@ CREATE OR REPLACE FUNCTION {schema}.announce_truncate() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
   PERFORM {schema}.refuse('TRUNCATE',
-    format('partitioned table %s references table %s', conrelid::regclass, confrelid::regclass), 'Use DELETE.')
+    format('partitioned table %s references table %s', conrelid::regclass, confrelid::regclass),
+    'Delete its rows instead.')
   FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
   WHERE confrelid = TG_RELID AND NOT {schema}.is_subscriber();
   RETURN NULL;

@@ -69,7 +69,8 @@ END $$;
 -- Unlike ALTER TABLE, this waits for no lock.
 CREATE OR REPLACE FUNCTION {schema}.invalidate(relations oid[]) RETURNS void LANGUAGE sql AS $$
   SELECT {schema}.run_internal(string_agg(
-    format('GRANT REFERENCES (cmax) ON %1$s TO PUBLIC; REVOKE REFERENCES (cmax) ON %1$s FROM PUBLIC', t::regclass), ';'))
+    format('GRANT REFERENCES (cmax) ON %1$s TO PUBLIC; REVOKE REFERENCES (cmax) ON %1$s FROM PUBLIC', t::regclass),
+    ';'))
   FROM unnest(relations) AS t
 $$;
 
