@@ -83,8 +83,10 @@ async fn widened_key_survives_until_finish() -> Result<()> {
     widen(&mut scenario, database).await?;
     scenario.explain(scenario.fleet.pgleap_ok(&["resync", name, "--tables", "ticket,scan"]).await).await?;
     for (day, writer) in [(1, Side::Old), (2, Side::New), (3, Side::Old)] {
+        // A new partition locks `scan` and then `ticket`, which would deadlock with the seller.
         let migration = format!(
-            "SET ROLE app; CREATE TABLE shop.scan_{day} PARTITION OF shop.scan FOR VALUES IN ({day}); \
+            "SET ROLE app; LOCK shop.ticket, shop.scan; \
+             CREATE TABLE shop.scan_{day} PARTITION OF shop.scan FOR VALUES IN ({day}); \
              INSERT INTO shop.scan VALUES (1, {day}); CREATE VIEW shop.last_{day} AS SELECT max(id) FROM shop.scanned"
         );
         scenario.leader(writer).execute(database, &migration).await?;
