@@ -78,13 +78,6 @@ async fn there_and_back(scenario: &mut Scenario) -> Result<()> {
     secrets.end(&scenario.fleet).await
 }
 
-async fn rehearse(scenario: &Scenario, accept: &str) -> Result<()> {
-    let command = ["rehearse", &scenario.fleet.name, "--yes", "--accept-warnings", "--accept", accept];
-    let ran = scenario.fleet.begin(&command).end(LIMIT).await?;
-    ensure!(ran.code == 0, "{}", ran.text());
-    Ok(())
-}
-
 async fn run(options: Options, work: impl AsyncFnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
     if !Binaries::find()?.has_optional_postgres(&[&options.fleet.old.version]) {
         return Ok(());
@@ -121,7 +114,11 @@ async fn rehearsal_leaves_both_instances_as_found() -> Result<()> {
         let fleet = &scenario.fleet;
         let old = scenario.old_cluster().await?;
         let new = Snapshot::take(&fleet.base, fleet.new_leader()).await?;
-        rehearse(scenario, ACCEPT).await?;
+        let ran = fleet
+            .begin(&["rehearse", &fleet.name, "--yes", "--accept-warnings", "--accept", ACCEPT])
+            .end(LIMIT)
+            .await?;
+        ensure!(ran.code == 0, "{}", ran.text());
         new.require_same(&Snapshot::take(&fleet.base, fleet.new_leader()).await?)?;
         scenario.old_cluster_unchanged(&old).await?;
         let records = scenario.stop_load().await?;
@@ -131,13 +128,16 @@ async fn rehearsal_leaves_both_instances_as_found() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rehearsal_onto_patroni_calls_a_hook_and_is_undone() -> Result<()> {
+async fn hook_follows_onto_patroni_and_back_and_cancel_undoes_all() -> Result<()> {
     const HOOK: &str = "#!/bin/sh\njq -r 'select(.event == \"switch\") | .to.port' >>\"$0.ports\"\n";
     run(managed::onto_patroni(), async |scenario| {
         scenario.fleet.apply_with_hook("p1", HOOK).await?;
         scenario.load(ledger::Options::light(5.0)).await?;
         let old = scenario.old_cluster().await?;
-        rehearse(scenario, scenario.accept()).await?;
+        scenario.prepare_for_switchover().await?;
+        scenario.switch().await?;
+        scenario.switch().await?;
+        scenario.cancel().await?;
 
         let log = std::fs::read_to_string(scenario.fleet.base.join("p1/hook.ports"))?;
         let mut ports = log.lines().map(str::parse).collect::<Result<Vec<u16>, _>>()?;
