@@ -23,8 +23,9 @@ const REMAINS: &str = "SELECT nspname FROM pg_namespace WHERE nspname ~ 'pgleap'
 fn many_tables_are_published_and_nothing_remains() {
     scenario("remote::ddl::many_tables_are_published_and_nothing_remains", async || {
         for major in [11, 18] {
-            let server =
-                Cluster::managed("old", major, "max_connections = 20\nmax_locks_per_transaction = 20");
+            // Before PostgreSQL 12, WAL senders count as connections.
+            let settings = "max_connections = 20\nmax_wal_senders = 4\nmax_locks_per_transaction = 20";
+            let server = Cluster::managed("old", major, settings);
             server.sql("postgres", TABLES);
             server.sql("postgres", ROLES);
             let (place, node, databases) =
