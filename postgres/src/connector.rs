@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use pgleap_common::pg_version::{Feature, PgVersion};
@@ -9,9 +10,11 @@ use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError};
 use postgres_protocol::message::frontend;
+use tokio::time::timeout;
 use tokio_postgres::Config;
 use tokio_postgres::error::SqlState;
 
+use crate::authentication::Secret;
 use crate::socket::{Endpoint, Socket, send};
 use crate::sql::Session;
 use crate::{Server, authentication, encoding, remote};
@@ -26,6 +29,8 @@ const EVENT_TRIGGERS: &str = "SELECT CASE current_setting('event_triggers', true
 /// The server has to notice a lost agent, whose sessions may hold locks, snapshots and slots.
 const REMOTE_OPTIONS: &str =
     "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3";
+
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// These override the defaults of the role and of the database, whose owner may have chosen them.
 fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -100,12 +105,21 @@ impl<'a> Connector<'a> {
             .map_err(|cause| self.error(&cause))
     }
 
-    /// Whether the server rejects this password of another role. Any other refusal says nothing about it.
-    pub async fn rejects(&self, role: &str, password: &str) -> Result<bool> {
-        let mut config = Config::new();
-        config.user(role).password(password).dbname(self.database).application_name("pgleap");
-        let opened = Session::open_at(&config, self.connect().await?, self.endpoint.clone()).await;
-        Ok(opened.is_err_and(|cause| self.error(&cause).has_sqlstate(&SqlState::INVALID_PASSWORD)))
+    /// Fails unless the server confirms this secret of another role. It checks privileges and the role's connection limit
+    /// only afterwards.
+    pub async fn confirm(&self, role: &str, secret: Secret<'_>) -> io::Result<()> {
+        let (mut socket, mut messages) = (self.endpoint.connect().await?, BytesMut::new());
+        let parameters = [("user", role), ("database", self.database), ("application_name", "pgleap")];
+        frontend::startup_message(parameters, &mut messages)?;
+        send(&mut socket, &messages.split()).await?;
+        let was_asked = timeout(LOGIN_TIMEOUT, authentication::log_in(&mut socket, role, secret)).await??;
+        if !matches!(secret, Secret::Scram(_)) {
+            // Otherwise the server logs a lost connection.
+            frontend::terminate(&mut messages);
+            let _ = send(&mut socket, &messages).await;
+            let _ = timeout(LOGIN_TIMEOUT, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
+        }
+        was_asked.then_some(()).ok_or_else(|| io::Error::other("the server asks for no password"))
     }
 
     pub async fn session(&self) -> Result<Session> {
@@ -155,7 +169,7 @@ impl<'a> Connector<'a> {
             frontend::startup_message(parameters, &mut messages)?;
             if let Some(password) = &self.password {
                 send(&mut socket, &messages.split()).await?;
-                Box::pin(authentication::log_in(&mut socket, &self.node.superuser, password.as_bytes()))
+                Box::pin(authentication::log_in(&mut socket, &self.node.superuser, Secret::Plain(password)))
                     .await?;
             }
             for command in commands {

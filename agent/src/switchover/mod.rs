@@ -46,6 +46,7 @@ mod memory;
 mod only_copies;
 mod open;
 mod own_subscriptions;
+mod passwords;
 mod prepare;
 mod quorum;
 mod reconcile;

@@ -7,7 +7,6 @@ use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
 use pgleap_host::fence::{self, Fence, schedulers};
 use pgleap_host::state::fencing_tokens::FencingToken;
-use pgleap_postgres::remote::role_passwords;
 use pgleap_postgres::sql::ident;
 use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions};
 use pgleap_proto::Lsn;
@@ -36,8 +35,8 @@ use super::tables::Schema;
 use super::unlogged::Unlogged;
 use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{
-    Call, counters, own_subscriptions, quorum, refresh_sequences, retriable, running_transactions, slots,
-    standbys,
+    Call, counters, own_subscriptions, passwords, quorum, refresh_sequences, retriable, running_transactions,
+    slots, standbys,
 };
 use crate::replication::continuity::skips;
 use crate::replication::definitions;
@@ -117,14 +116,8 @@ pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(So
         }
         None => (None, Vec::new()),
     };
-    if node.is_remote()
-        && let Err(error) = Box::pin(role_passwords::verify(node, session)).await
-    {
-        // A rollback must not depend on the file.
-        if view.side == Side::Old.into() {
-            return Err(error);
-        }
-        notes.push(error.message.clone());
+    if node.is_remote() {
+        notes.extend(Box::pin(passwords::test(&call.config.state_dir, &view, session)).await?);
     }
     let _held = pgleap_host::fence::hold(node).await;
     let state = fence::state_by(session).await?;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::read;
 use super::renames::Renames;
-use super::state::{Key, State, Value};
+use super::state::{Key, Property, State, Value};
 
 /// A primary's own state from before it became the publisher. Differences that existed then are not
 /// replicated.
@@ -55,7 +55,30 @@ impl Record for Progress {
     const DIRECTORY: &'static str = "merged-globals";
 }
 
+/// The roles whose passwords on a remote primary differed from its file when it last accepted writes.
+#[derive(Debug, Serialize, Deserialize)]
+struct Unconfirmed(Vec<String>);
+
+impl Record for Unconfirmed {
+    const DIRECTORY: &'static str = "unconfirmed-passwords";
+}
+
+/// These roles get the publisher's passwords when the node subscribes again.
+pub fn record_unconfirmed(state_dir: &Path, operation: &str, node: &Node, roles: Vec<String>) -> Result<()> {
+    records::save_compact(state_dir, operation, &node.name, &Unconfirmed(roles))
+}
+
 impl Progress {
+    /// Makes the passwords of [`record_unconfirmed`] count as changed on the publisher.
+    pub fn forget_unconfirmed(&mut self, state_dir: &Path, operation: &str, node: &Node) -> Result<()> {
+        for role in
+            records::load(state_dir, operation, &node.name)?.into_iter().flat_map(|Unconfirmed(roles)| roles)
+        {
+            self.base.remove(&Key::Property(role, Property::Password));
+        }
+        Ok(())
+    }
+
     /// Chooses the base of a merge. `initial` is the publisher's record if its id is not the known one.
     /// `logins` are the roles that may have been changed on purpose before a base was recorded.
     pub fn resume(
@@ -149,12 +172,12 @@ pub fn forget_node(state_dir: &Path, operation: &str, node: &Node) -> Result<()>
 pub fn forget(state_dir: &Path, operation: &str) -> Result<()> {
     records::forget::<Initial>(state_dir, operation)
         .and(records::forget::<super::Claim>(state_dir, operation))
+        .and(records::forget::<Unconfirmed>(state_dir, operation))
         .and(records::forget::<Progress>(state_dir, operation))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::Property;
     use super::*;
 
     /// A state in which an application's role, the superuser and a server setting all have this value.

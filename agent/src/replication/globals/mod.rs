@@ -34,6 +34,7 @@ mod versions;
 pub use base::record_initial_state;
 pub(crate) use base::{
     forget, forget_base, forget_database, forget_node, record_copied_state, record_first_state,
+    record_unconfirmed,
 };
 pub(crate) use claim::{Claim, FoundDatabase};
 pub(crate) use copy::{copy, copy_for_rehearsal, copy_to_remote};

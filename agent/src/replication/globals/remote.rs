@@ -65,8 +65,8 @@ pub fn omit_administration(state: &mut State) {
     });
 }
 
-/// Reports the roles that were allowed to log in on a remote publisher during the operation, until their passwords are
-/// known. `found` remembers their keys from one merge to the next.
+/// Reports the roles that were allowed to log in on a remote publisher during the operation, or whose lines were removed, until
+/// their passwords are known. `found` remembers their keys from one merge to the next.
 pub fn missing_passwords(
     found: &mut BTreeSet<Key>,
     base: &State,
@@ -79,8 +79,11 @@ pub fn missing_passwords(
             [publisher, own].iter().any(|server| server.state.property(role, Property::Password).is_some());
         let uses_iam =
             publisher.state.contains_key(&Key::Membership { role: "rds_iam".into(), member: role.clone() });
+        let was_known = base.property(role, Property::Password).is_some();
         publisher.is_remote
-            && (found.contains(key) || !base.contains_key(key))
+            && (found.contains(key)
+                || !base.contains_key(key)
+                || was_known && publisher.password_error.is_none())
             && rule(key, publisher, own) == Rule::Usual
             && !(is_known || uses_iam)
     };

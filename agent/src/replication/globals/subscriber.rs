@@ -190,6 +190,10 @@ impl Subscriber {
         }
         let mut progress =
             Progress::resume(known.clone(), initial, (&publisher.state, &own.state), &self.logins);
+        if self.node.is_remote() && known.as_ref().is_none_or(|known| known.initial_id != progress.initial_id)
+        {
+            progress.forget_unconfirmed(&self.state_dir, operation, &self.node)?;
+        }
         problems.extend(versions::wider_attributes(
             &mut progress.wider,
             &progress.base,

@@ -20,11 +20,13 @@ static KNOWN: Mutex<BTreeMap<[u8; 32], (blake3::Hash, String)>> = Mutex::new(BTr
 pub fn read(node: &Node) -> Result<BTreeMap<String, String>> {
     let mut passwords = role_passwords::read(node)?;
     if let Some(password) = node.remote_login().and_then(|login| remote::password(&login, "postgres").ok()) {
-        passwords.entry(node.superuser.clone()).or_insert(role_passwords::Password(password));
+        passwords
+            .entry(node.superuser.clone())
+            .or_insert(role_passwords::Password { text: password, is_trusted: true });
     }
     let verifiers = passwords.into_iter().map(|(role, password)| {
         let verifier = password.plain().map(|plain| stable(node, &role, plain));
-        (role, verifier.unwrap_or(password.0))
+        (role, verifier.unwrap_or(password.text))
     });
     Ok(verifiers.collect())
 }

@@ -35,7 +35,7 @@ async fn create_rotate_and_finish(scenario: &Scenario) -> Result<()> {
     require_refusal(scenario, "add the role to the role_passwords file").await?;
     supply(fleet, Some("typo"))?;
     scenario.until_repaired(Side::Old).await?;
-    require_refusal(scenario, "rejects the passwords in role_passwords for: clerk").await?;
+    require_refusal(scenario, "does not confirm the passwords in role_passwords for: clerk").await?;
     supply(fleet, Some("first"))?;
     scenario.switch().await?;
     connect(new.direct("postgres").user("clerk").password("first")).await?;
@@ -45,7 +45,21 @@ async fn create_rotate_and_finish(scenario: &Scenario) -> Result<()> {
     supply(fleet, Some("second"))?;
     scenario.switch().await?;
     connect(old.direct("postgres").user("clerk").password("second")).await?;
+
+    supply(fleet, None)?;
+    fleet.wait_for("the status to name the role again", LIMIT, names_role).await?;
+    supply(fleet, Some("second"))?;
+    scenario.until_repaired(Side::Old).await?;
     scenario.switch().await?;
+
+    // The file is outdated at the rollback, so clients return to its password.
+    new.execute("postgres", "ALTER ROLE clerk PASSWORD 'third'").await?;
+    let ran = scenario.dry_run(Side::New).await?;
+    ensure!(ran.code == 0 && ran.text().contains("will expect those in the file"), "{}", ran.text());
+    for server in [old, new] {
+        scenario.switch().await?;
+        connect(server.direct("postgres").user("clerk").password("second")).await?;
+    }
     scenario.finish().await?;
     new.execute("postgres", &format!("DROP ROLE {LOGIN}")).await?;
     let members =

@@ -61,7 +61,8 @@ fn passwords(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
         file => file,
     };
     let hint = format!(
-        "On host {}, write each role's present password as a line ROLE:PASSWORD to {file}. The file needs mode 0600.",
+        "On host {}, write each role's present password as a line ROLE:PASSWORD to {file}. The file needs mode 0600. \
+         A line that begins with \"!\" is used without a test.",
         old.node.host
     );
     if !old.remote.passwords_error.is_empty() {
