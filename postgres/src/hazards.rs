@@ -139,6 +139,8 @@ SELECT format('%I.%I: ', c.nspname, c.relname) || CASE
                AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])
              WHERE i.indrelid = c.oid AND i.indisprimary))
          WHEN t.col IS NULL THEN format('ALTER TABLE %I.%I REPLICA IDENTITY FULL;', c.nspname, c.relname)
+         WHEN EXISTS (SELECT FROM pg_catalog.pg_inherits WHERE inhparent = c.oid)
+           OR (SELECT relispartition OR reloftype <> 0 FROM pg_catalog.pg_class WHERE oid = c.oid) THEN NULL
          ELSE format('ALTER TABLE %I.%I ADD COLUMN %I bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY; \
            ALTER TABLE %1$I.%2$I REPLICA IDENTITY DEFAULT;',
            c.nspname, c.relname, CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_attribute a \
@@ -228,10 +230,14 @@ ORDER BY 1"#;
 
 /// Triggers that fire while a subscription applies changes, since that runs with session_replication_role =
 /// replica.
-pub const REPLICA_TRIGGERS: &str = "\
+pub const REPLICA_TRIGGERS: &str = concat!(
+    "\
 SELECT format('%I.%I.%I', n.nspname, c.relname, t.tgname) FROM pg_catalog.pg_trigger t
 JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') AND t.tgname !~ '^pgleap_[0-9a-f]{6}_' ORDER BY 1";
+WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') AND NOT ",
+    crate::is_pgleaps_trigger!(),
+    " ORDER BY 1"
+);
 
 /// Triggers whose mode on the subscriber differs for that reason (`triggers.sql`).
 const MUTED_TRIGGERS: &str = "\
@@ -240,7 +246,8 @@ JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHE
 
 /// Ordinary roles' functions that constraints, indexes, partition keys, generated columns or replica triggers call.
 /// Before version 16, an apply worker runs them as superuser.
-pub const APPLIED_FUNCTIONS: &str = "\
+pub const APPLIED_FUNCTIONS: &str = concat!(
+    "\
 SELECT DISTINCT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
 LEFT JOIN pg_catalog.pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
 JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid \
@@ -248,10 +255,13 @@ JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::
 JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
 WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
   OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
-      AND tgname !~ '^pgleap_[0-9a-f]{6}_'
+      AND NOT ",
+    crate::is_pgleaps_trigger!(),
+    "
     UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f \
     JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
-    WHERE @attgenerated(a) <> '') ORDER BY 1";
+    WHERE @attgenerated(a) <> '') ORDER BY 1"
+);
 
 /// The ordinary roles that own a table or can create one, and can therefore add such code.
 pub const CODE_AUTHORS: &str = "\

@@ -63,6 +63,17 @@ macro_rules! is_pgleaps_role {
     };
 }
 
+/// A condition on a row of `pg_trigger`: its function is pgleap's. A table's owner can give a trigger any name, and a
+/// database's owner a schema.
+#[macro_export]
+macro_rules! is_pgleaps_trigger {
+    () => {
+        "(tgfoid IN (SELECT f.oid FROM pg_catalog.pg_proc f \
+           JOIN pg_catalog.pg_namespace s ON s.oid = f.pronamespace JOIN pg_catalog.pg_roles o ON o.oid = s.nspowner \
+           WHERE s.nspname ~ '^pgleap_([0-9a-f]{6}|fence$)' AND (o.rolsuper OR o.rolname = session_user)))"
+    };
+}
+
 /// A statement that gives the login the privileges of a role, unless it has them or the role is missing or predefined.
 /// The login joins only the roles that it needs, because a provider's role can change how its members log in.
 pub fn join(role: &str) -> String {

@@ -132,6 +132,34 @@ fn statements_of_an_extension_script_are_not_replicated_separately() {
 }
 
 #[test]
+fn grant_on_all_tables_tolerates_another_version_of_an_extension() {
+    scenario("ddl_environment::grant_on_all_tables_tolerates_another_version_of_an_extension", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "CREATE EXTENSION pg_stat_statements VERSION '1.8'");
+        arrived(&pair, Side::Old, "the extension");
+        let failed = format!("SELECT outcome FROM {TAG}.ddl WHERE outcome <> 'done'");
+        // Version 1.9 has a second view. First the subscriber has more members, and then the publisher.
+        for (side, change, statement) in [
+            (
+                Side::New,
+                "ALTER EXTENSION pg_stat_statements UPDATE TO '1.9'",
+                "GRANT SELECT ON ALL TABLES IN SCHEMA public TO client",
+            ),
+            (
+                Side::New,
+                "DROP EXTENSION pg_stat_statements",
+                "REVOKE TRIGGER ON ALL TABLES IN SCHEMA public FROM client",
+            ),
+        ] {
+            run_locally(&pair, side, change);
+            pair.old.sql("app", statement);
+            arrived(&pair, Side::Old, statement);
+            assert_eq!(pair.new.sql("app", &failed), "", "{statement}");
+        }
+    });
+}
+
+#[test]
 fn every_extension_that_both_versions_have_can_be_created_and_dropped() {
     scenario(
         "ddl_environment::every_extension_that_both_versions_have_can_be_created_and_dropped",

@@ -50,7 +50,11 @@ const OBSTACLES: [(Kind, &str); 7] = [
     (Kind::ForcedRowSecurity, "relrowsecurity AND relforcerowsecurity AND NOT is_providers"),
     (
         Kind::ReplicaTriggers,
-        "c.oid IN (SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND tgname !~ '^!?pgleap_')",
+        concat!(
+            "c.oid IN (SELECT tgrelid FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT ",
+            crate::is_pgleaps_trigger!(),
+            ")"
+        ),
     ),
     (
         Kind::PartitionedReferences,

@@ -16,13 +16,13 @@ BEGIN
   -- Concurrent grants would fail.
   PERFORM pg_advisory_xact_lock(hashtextextended('pgleap grant', 0)) WHERE NOT is_superuser;
   FOR name IN
-    SELECT oid::regprocedure FROM pg_proc
+    SELECT format('%s.%I(%s)', pronamespace::regnamespace, proname, oidvectortypes(proargtypes)) FROM pg_proc
     WHERE pronamespace = to_regnamespace(current_setting('pgleap.schema'))
       AND proname ~ ('^read_as_[0-9]+' || suffix || '$') AND only_table IS NULL
   LOOP
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
-  FOR name IN SELECT oid::regrole FROM pg_roles r
+  FOR name IN SELECT quote_ident(rolname) FROM pg_roles r
     WHERE starts_with(rolname, prefix) AND rolname ~ ('[0-9]' || suffix || '$')
       AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
   LOOP

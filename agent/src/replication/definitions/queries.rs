@@ -139,14 +139,14 @@ ORDER BY x.relname",
     Query {
         what: "triggers",
         aspects: &["definition", "enabled", "comment"],
-        sql: "SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
+        sql: concat!("SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
   regexp_replace(@triggerdef(t.oid), '^.*? (BEFORE|AFTER|INSTEAD OF) ', '\\1 '),
   CASE coalesce((SELECT label FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid \
     AND provider = 'pgleap'), t.tgenabled::text)
     WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
 FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgparentid(t) = 0
-  AND t.tgname !~ '^pgleap_([0-9a-f]{6}_|fence$)' ORDER BY t.tgname",
+  AND NOT ", pgleap_postgres::is_pgleaps_trigger!(), " ORDER BY t.tgname"),
     },
     Query {
         what: "policies",

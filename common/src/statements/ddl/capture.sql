@@ -202,6 +202,7 @@ BEGIN
             AND sources[1] ->> 'outline' ~* '\mADD\s+VALUE\M'
         ),
         'rewritten', {schema}.names(to_compare || {schema}.retyped(tag, sources[1] ->> 'outline', relations, span)),
+        'members', CASE WHEN tag IN ('GRANT', 'REVOKE') THEN {schema}.extension_members(objects) END,
         'dropped', dropped -> 'keys',
         'named', dropped -> 'named',
         'objects', coalesce(jsonb_agg(key) FILTER (WHERE state = 'exists'), '[]'),

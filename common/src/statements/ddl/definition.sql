@@ -391,7 +391,7 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT 'TRIGGER', tgname, tgenabled, @triggerdef(oid), tgqual IS NOT NULL
         FROM pg_trigger
         WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
-          AND NOT ({schema}.has_remote() AND tgname ~ '^pgleap_')
+          AND NOT {schema}.is_own_trigger(tgfoid)
         UNION ALL
         SELECT 'RULE', rulename, ev_enabled, rtrim(pg_get_ruledef(oid), ';'), true
         FROM pg_rewrite WHERE ev_class = id AND rulename <> '_RETURN'

@@ -40,6 +40,16 @@ CREATE FUNCTION {schema}.is_replicated(of_schema text) RETURNS boolean LANGUAGE 
   SELECT coalesce(of_schema, '') !~ '^pg_(toast_)?temp' AND NOT starts_with(coalesce(of_schema, ''), {schema_name})
 $$;
 
+-- On a remote node, pgleap's triggers are ordinary ones. Users can choose the same names, but not these functions.
+CREATE FUNCTION {schema}.is_own_trigger(function oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN {schema}.has_remote() AND EXISTS (
+    SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
+    WHERE p.oid = function AND nspname IN ({schema_name}, 'pgleap_fence') AND nspowner = proowner
+      AND nspowner = (SELECT nspowner FROM pg_namespace WHERE nspname = {schema_name})
+  );
+END $$;
+
 -- The relation that the present statement names. Sequences that it creates are reported before it.
 CREATE FUNCTION {schema}.target(tag text) RETURNS oid LANGUAGE plpgsql AS $$
 BEGIN
@@ -291,7 +301,7 @@ BEGIN
     SELECT {schema}.key(tableoid, oid) || ': definition',
       {schema}.normalized(@triggerdef(oid)) || tgenabled::text, xmin, cmin, NULL
     FROM pg_trigger WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
-      AND NOT ({schema}.has_remote() AND tgname ~ '^pgleap_');
+      AND NOT {schema}.is_own_trigger(tgfoid);
   RETURN QUERY
     SELECT {schema}.key(tableoid, oid) || ': definition',
       concat_ws(' ', ev_type, ev_enabled, is_instead, {schema}.query_summary(pg_get_ruledef(oid), tableoid, oid, id)),
@@ -375,6 +385,16 @@ BEGIN
     FROM jsonb_array_elements(objects) AS o, {schema}.describe((o ->> 0)::oid, (o ->> 1)::oid) AS p;
 END $$;
 
+-- The keys of those objects that belong to an extension.
+CREATE FUNCTION {schema}.extension_members(objects jsonb) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN (
+    SELECT coalesce(jsonb_agg({schema}.key(classid, objid)), '[]')
+    FROM jsonb_array_elements(objects) AS o
+      JOIN pg_depend ON (classid, objid, objsubid, deptype) = ((o ->> 0)::oid, (o ->> 1)::oid, 0, 'e')
+  );
+END $$;
+
 -- The differences between the publisher's facts and what a replay did: its `objects`, `dropped` objects and `comment`.
 CREATE FUNCTION {schema}.differences(facts jsonb, replay jsonb)
 RETURNS TABLE (key text, expected text, actual text) LANGUAGE plpgsql STABLE AS $$
@@ -386,6 +406,9 @@ DECLARE
     = (current_setting('server_version_num')::int < 140000);
   has_long_floats boolean := least((facts ->> 'version')::int / 10000, {schema}.major()) < 12;
   special text := 'extract|date_part|timezone|substring|position|overlay|trim|overlaps|normalize|collation';
+  -- An extension can have another version here, and so other members for GRANT ON ALL TABLES and the like.
+  members jsonb := CASE WHEN facts ? 'members' THEN {schema}.extension_members(replay -> 'objects') ELSE '[]' END;
+  absent text[] := ARRAY(SELECT m FROM jsonb_array_elements_text(facts -> 'members') AS m WHERE NOT members ? m);
 BEGIN
   RETURN QUERY
     SELECT *
@@ -398,11 +421,12 @@ BEGIN
             AND NOT (has_long_floats AND {schema}.has_equal_floats(e.value, states ->> e.key))
         -- VACUUM FULL, which is not replicated, writes that value into the rows.
         ELSE e.key !~ ': value in existing rows$'
+          AND NOT EXISTS (SELECT FROM unnest(absent) AS m WHERE e.key = m OR e.key ^@ (m || ': '))
       END
       UNION ALL
       SELECT s.key, 'unchanged', 'changed'
       FROM jsonb_each_text(states) AS s
-      WHERE s.value = 'exists' AND NOT facts -> 'objects' ? s.key
+      WHERE s.value = 'exists' AND NOT facts -> 'objects' ? s.key AND NOT members ? s.key
       UNION ALL
       SELECT d.key, 'kept', 'dropped' FROM jsonb_each(replay -> 'dropped') AS d
       WHERE NOT facts -> 'dropped' ? d.key AND d.key !~ '^(table constraint|domain constraint|default value) '

@@ -195,12 +195,13 @@ END $$;
 CREATE FUNCTION {schema}.drop_reader_roles() RETURNS void LANGUAGE plpgsql SET session_replication_role = replica AS $$
 DECLARE name text;
 BEGIN
-  FOR name IN SELECT oid::regprocedure FROM pg_proc
+  -- The agent may drop them meanwhile, and regprocedure and regrole would then print an OID.
+  FOR name IN SELECT format('{schema}.%I(%s)', proname, oidvectortypes(proargtypes)) FROM pg_proc
     WHERE pronamespace = '{schema}'::regnamespace AND proname ~ '^read_as_'
   LOOP
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
-  FOR name IN SELECT oid::regrole FROM pg_authid r
+  FOR name IN SELECT quote_ident(rolname) FROM pg_authid r
     WHERE starts_with(rolname, {schema_name} || '_read_')
       AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
   LOOP

@@ -24,10 +24,11 @@ const LAST_LOCK_TIMEOUT: &str = "2s";
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 const UNPROTECTED: &str = include_str!("unprotected.sql");
-const REMOVALS: &str = "SELECT format('DROP TRIGGER pgleap_fence ON %s', tgrelid::regclass) \
-    FROM pg_trigger WHERE tgname = 'pgleap_fence'";
+const REMOVALS: &str = "SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) \
+    FROM pg_trigger WHERE tgfoid = to_regproc('pgleap_fence.refuse_write')";
 
-pub(super) fn are_served(node: &Node) -> bool {
+/// Whether the node's fence admits clients.
+pub fn are_served(node: &Node) -> bool {
     node.remote.as_ref().is_some_and(|remote| remote.serves_reads)
 }
 

@@ -47,6 +47,11 @@ async fn both_directions(scenario: &Scenario, common: &str) -> Result<()> {
     for role in roles.chain(["client"]) {
         scenario.leader(Side::Old).execute("postgres", &format!("CREATE ROLE {role} ADMIN postgres")).await?;
     }
+    // From PostgreSQL 14 on, it has a second view.
+    scenario
+        .leader(Side::Old)
+        .execute("postgres", "CREATE EXTENSION pg_stat_statements SCHEMA public")
+        .await?;
     scenario.prepare_for_switchover().await?;
     for (writer, suffix) in [(Side::Old, "old"), (Side::New, "new")] {
         let [publisher, subscriber] = [writer, writer.other()].map(|side| scenario.leader(side));

@@ -58,3 +58,11 @@ TRUNCATE m CASCADE;
 CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
 CREATE TABLE p (id int) PARTITION BY LIST (f(id));
 CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1);
+
+-- case: refused_trigger_with_a_name_of_pgleap
+CREATE TABLE t (id int PRIMARY KEY);
+CREATE TRIGGER pgleap_fence_2 BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
+ALTER TABLE t ENABLE ALWAYS TRIGGER pgleap_fence_2;
+
+-- case: grant_on_members_of_an_extension
+GRANT SELECT ON ALL TABLES IN SCHEMA public TO client;

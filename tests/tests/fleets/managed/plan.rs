@@ -48,13 +48,16 @@ async fn check_changes_nothing_and_prints_grants_that_work() -> Result<()> {
 
     let obstacles = "ALTER TABLE team.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
         REVOKE INSERT ON team.t FROM \"Team A\"; CREATE MATERIALIZED VIEW team.v AS SELECT random();
-        CREATE ROLE heir LOGIN IN ROLE pgleap";
+        CREATE ROLE heir LOGIN IN ROLE pgleap; CREATE TRIGGER pgleap_0123ab_truncate BEFORE UPDATE ON team.t
+        FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
+        ALTER TABLE team.t ENABLE ALWAYS TRIGGER pgleap_0123ab_truncate";
     old.execute("shop", obstacles).await?;
     old.execute("shop", "CREATE DATABASE hidden").await?;
     new.execute("postgres", "SET ROLE postgres; CREATE TABLE public.occupied ()").await?;
     let texts = [
         "security on their owner: team.t",
         "privileges are missing for these tables: team.t",
+        "cannot mute on a remote node: team.t",
         "volatile functions: team.v",
         "to the provider: team.v",
         "no password on the new cluster: Team A",

@@ -71,7 +71,10 @@ BEGIN
     SELECT 'table %s forces row-level security on its owner', NULL WHERE relrowsecurity AND relforcerowsecurity
     UNION ALL
     SELECT 'a trigger of table %s would fire again for replicated rows', 'Use ENABLE TRIGGER without ALWAYS or REPLICA.'
-    FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R') AND tgname !~ '^(pgleap_|repack_trigger$)'
+    FROM pg_trigger WHERE tgrelid = c.oid AND tgenabled IN ('A', 'R') AND NOT {schema}.is_own_trigger(tgfoid)
+      AND NOT EXISTS (
+        SELECT FROM pg_depend JOIN pg_extension e ON (e.tableoid, e.oid) = (refclassid, refobjid)
+        WHERE (classid, objid, deptype, extname) = ('pg_proc'::regclass, tgfoid, 'e', 'pg_repack'))
     UNION ALL
     SELECT 'the owner of table %s could not copy its rows', 'Leave SELECT and INSERT to the owner.'
     WHERE NOT (has_table_privilege(relowner, c.oid, 'SELECT') AND has_table_privilege(relowner, c.oid, 'INSERT'))

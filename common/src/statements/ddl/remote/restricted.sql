@@ -131,11 +131,19 @@ $$;
 -- With an ordinary trigger. A statement that adds a foreign key has this lock already.
 CREATE OR REPLACE FUNCTION {schema}.watch_truncate(referenced regclass) RETURNS void
 LANGUAGE plpgsql SET lock_timeout = '50ms' AS $$
+DECLARE name text := {schema_name} || '_truncate';
 BEGIN
+  WHILE EXISTS (
+    SELECT FROM pg_trigger WHERE tgrelid = referenced AND tgname::text = name AND NOT {schema}.is_own_trigger(tgfoid)
+  ) LOOP
+    name := {schema_name} || '_truncate_' || left(md5(name), 8);
+  END LOOP;
   PERFORM {schema}.run_internal(format(
     'CREATE TRIGGER %1$I BEFORE TRUNCATE ON %2$s EXECUTE FUNCTION {schema}.announce_truncate(); '
-    'ALTER TABLE ONLY %2$s ENABLE ALWAYS TRIGGER %1$I', {schema_name} || '_truncate', referenced));
-EXCEPTION WHEN duplicate_object OR deadlock_detected THEN NULL;
+    'ALTER TABLE ONLY %2$s ENABLE ALWAYS TRIGGER %1$I', name, referenced));
+EXCEPTION WHEN duplicate_object OR deadlock_detected THEN
+  -- As after a lock timeout, `maintain` adds the trigger if it is still missing.
+  NULL;
 END $$;
 
 CREATE OR REPLACE FUNCTION {schema}.drop_internal_triggers(function regproc) RETURNS void LANGUAGE sql AS $$
