@@ -11,6 +11,7 @@ use pgleap_proto::traffic::SideDatabase;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 
+use super::handover::large_objects::has_local_writes;
 use super::handover::overwrite;
 use super::{advance_idle, unmonitored_writes};
 use crate::replication::continuity::own_slots::may_hide_writes;
@@ -150,6 +151,11 @@ async fn left_behind(view: &View, session: &Session, database: &SideDatabase) ->
                 ),
             );
         }
+    }
+    if has_local_writes(view, session, name).await? {
+        found.push(
+            LossKind::LargeObjects.of(name, format!("large objects that a client has written {place}")),
+        );
     }
     for slot in overwrite::unread_slots(view, session).await? {
         found.push(

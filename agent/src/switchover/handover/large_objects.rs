@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use futures::future::{try_join, try_join_all};
+use pgleap_host::fence::remote::readers;
 use pgleap_postgres::Server;
-use pgleap_postgres::sql::Session;
+use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::{large_objects, subscriptions};
 use pgleap_proto::handover::LARGE_OBJECTS;
 use pgleap_proto::traffic::{Handover, LargeObjectsRequest, SideDatabase};
@@ -24,13 +25,23 @@ use crate::replication::view::View;
 /// The data directory and the database.
 type Place = (String, String);
 
-static VERIFIED: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Verified>>>> = Mutex::new(BTreeMap::new());
+/// What the subscriber's agent knows about the objects of one database.
+#[derive(Default)]
+struct Known {
+    verified: Verified,
+    /// The version of each object here when it was last equal to the publisher's.
+    copies: HashMap<u32, i64>,
+    /// Whether a copy has completed, so that an object with any other version has been written on this cluster.
+    is_complete: bool,
+}
+
+static KNOWN: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Known>>>> = Mutex::new(BTreeMap::new());
 
 /// Waits for the copy that is in progress in this database.
-async fn lock(view: &View, database: &str) -> OwnedMutexGuard<Verified> {
+async fn lock(view: &View, database: &str) -> OwnedMutexGuard<Known> {
     let place = (view.node().id().0, database.to_owned());
-    let verified = VERIFIED.lock().unwrap_or_else(PoisonError::into_inner).entry(place).or_default().clone();
-    verified.lock_owned().await
+    let known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner).entry(place).or_default().clone();
+    known.lock_owned().await
 }
 
 pub(super) struct LargeObjects;
@@ -44,7 +55,7 @@ impl Participant for LargeObjects {
     async fn prepare_source(&self, source: &Primary<'_>, handover: &mut Handover) -> Result<Notes> {
         for database in &source.view.cluster.databases {
             // No copy from the time when this cluster was the subscriber may continue when it subscribes again.
-            lock(source.view, &database.database).await.clear();
+            *lock(source.view, &database.database).await = Known::default();
         }
         handover.copies_large_objects = !source.accepts(LARGE_OBJECTS);
         for database in source.view.cluster.databases.iter().filter(|_| handover.copies_large_objects) {
@@ -107,7 +118,8 @@ pub(super) async fn copy(
     session: Session,
     database: &SideDatabase,
 ) -> Result<()> {
-    let (name, mut verified) = (&database.database, lock(view, &database.database).await);
+    let (name, mut known) = (&database.database, lock(view, &database.database).await);
+    let Known { verified, copies, is_complete } = &mut *known;
     let published = async { link.reply(link.client().large_object_versions(link.request(name)).await) };
     let (published, own) = try_join(published, large_objects::versions(&session)).await?;
     let published = published.into_inner().versions;
@@ -127,9 +139,12 @@ pub(super) async fn copy(
         // Replica mode keeps users' event triggers from firing.
         let begin = "BEGIN; SET LOCAL synchronous_commit = off; SET LOCAL session_replication_role = replica";
         session.batch_execute(begin).await.with_context(context)?;
-        let equal = copy_batch(link, &session, name, oids, evidence)
+        let (equal, overwritten) = copy_batch(link, &session, name, oids, evidence)
             .await
             .map_err(|error| error.context(context()))?;
+        if readers::are_served(view.node()) && !overwritten.is_empty() {
+            save_local_writes((view, saver), name, &overwritten, copies).await?;
+        }
         // Clients can write here only after the subscription was disabled.
         if !subscriptions::find(&session, view.subscription()).await?.is_some_and(|found| found.enabled) {
             return Err(
@@ -137,9 +152,48 @@ pub(super) async fn copy(
             );
         }
         session.batch_execute("COMMIT").await.with_context(context)?;
+        for oid in oids {
+            copies.remove(oid);
+        }
+        copies.extend(equal.iter().map(|(oid, (_, here))| (*oid, *here)));
         verified.extend(equal);
     }
+    *is_complete = true;
     Ok(())
+}
+
+/// A fence that admits readers cannot stop them from writing large objects. Another session still sees what the open
+/// transaction has overwritten, and no client can change those pages any more.
+async fn save_local_writes(
+    (view, saver): (&View, &Saver),
+    database: &str,
+    overwritten: &[u32],
+    copies: &HashMap<u32, i64>,
+) -> Result<()> {
+    let objects = large_objects::describe(&sql::connect(view.node(), database).await?, overwritten).await?;
+    let written = objects.iter().filter(|object| copies.get(&object.oid) != Some(&object.version));
+    let written = Vec::from_iter(written.map(|object| object.oid));
+    if !written.is_empty() {
+        Box::pin(saver.pass((view.node(), database), Data::LargeObjects(&written), None)).await?;
+    }
+    Ok(())
+}
+
+/// Whether a reader has written an object of the subscriber since the last copy.
+pub(in crate::switchover) async fn has_local_writes(
+    view: &View,
+    session: &Session,
+    database: &str,
+) -> Result<bool> {
+    if !readers::are_served(view.node()) {
+        return Ok(false);
+    }
+    let known = lock(view, database).await;
+    if !known.is_complete {
+        return Ok(false);
+    }
+    let versions = large_objects::versions(session).await?;
+    Ok(versions.iter().any(|(oid, version)| known.copies.get(oid) != Some(version)))
 }
 
 /// Compares the contents and attributes of all objects. Returns their number, those that differ, and whether one of
@@ -158,7 +212,7 @@ pub(super) async fn compare(
         let digests = oids.iter().map(|oid| (*oid, Vec::new())).collect();
         let request =
             LargeObjectsRequest { source: Some(link.request(database)), digests, without_pages: true };
-        let mut verified = lock(view, database).await;
+        let verified = &mut lock(view, database).await.verified;
         let (mut parts, mut published) =
             (link.reply(link.client().large_objects(request).await)?.into_inner(), HashMap::new());
         while let Some(part) = link.reply(parts.message().await)? {

@@ -6,7 +6,7 @@
 mod background;
 mod consumers;
 mod drain;
-mod large_objects;
+pub(super) mod large_objects;
 pub(super) mod overwrite;
 mod primary;
 mod schedulers;

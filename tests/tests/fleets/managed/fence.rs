@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use pgleap_host::fence::remote::{around, readers};
 use pgleap_host::fence::{self, Fence};
+use pgleap_postgres::remote::role_passwords;
 use pgleap_postgres::sql;
 use pgleap_proto::node::{Node, Remote};
 use pgleap_system::config::AgentConfig;
@@ -15,7 +16,7 @@ use pgleap_system::wait::Wait;
 use pgleap_tests::harness::managed::LOGIN;
 use pgleap_tests::harness::{Base, Binaries, Cluster, ClusterOptions, Server, connect};
 use pgleap_tests::managed;
-use pgleap_tests::scenario::Scenario;
+use pgleap_tests::scenario::{Options, Scenario};
 use pgleap_tests::switching::Side;
 use tokio::task::JoinSet;
 use tokio_postgres::{Client, Config};
@@ -211,7 +212,9 @@ async fn replica_serves_reads_behind_the_fence() -> Result<()> {
     fence.ready(&session).await?;
     run(
         client(server, "busy"),
-        "CREATE TABLE public.late (); ALTER TABLE public.written DISABLE TRIGGER USER",
+        "CREATE TABLE public.late (); ALTER TABLE public.written DISABLE TRIGGER USER; \
+         CREATE TRIGGER pgleap_fence BEFORE UPDATE ON public.late \
+           FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
     )
     .await?;
     fence.apply(&session, LIMIT).await?;
@@ -235,6 +238,9 @@ async fn replica_serves_reads_behind_the_fence() -> Result<()> {
     readers::remove(node).await?;
     ensure!(fence::is_fenced(node).await? && run(client(server, "busy"), "").await.is_err());
     ensure!(server.value("busy", "SELECT to_regnamespace('pgleap_fence')").await?.is_none());
+    let triggers = server
+        .value("busy", "SELECT string_agg(tgfoid::regproc::text, ' ') FROM pg_trigger WHERE oid >= 16384");
+    ensure!(triggers.await?.as_deref() == Some("suppress_redundant_updates_trigger"));
     instance.base.passed();
     Ok(())
 }
@@ -269,5 +275,80 @@ async fn unreplicated_data_moves_and_a_slot_blocks() -> Result<()> {
     let mut scenario = Scenario::begin(managed::between_instances("15", "18")).await?;
     scenario.explain(Box::pin(hand_over(&scenario)).await).await?;
     scenario.fleet.passed();
+    Ok(())
+}
+
+async fn write_behind_the_fence(scenario: &Scenario) -> Result<()> {
+    const OBJECTS: &str = "SELECT string_agg(oid || encode(lo_get(oid), 'escape'), ' ' ORDER BY oid) \
+        FROM pg_largeobject_metadata";
+    let (fleet, [old, new]) = (&scenario.fleet, [Side::Old, Side::New].map(|side| scenario.leader(side)));
+    old.execute("shop", "SET ROLE app; SELECT lo_from_bytea(7, 'first'), lo_from_bytea(8, 'first')").await?;
+    scenario.prepare_for_switchover().await?;
+    let copy = async || {
+        let ran = scenario.dry_run(Side::Old).await?;
+        ensure!(ran.code == 0, "{}", ran.text());
+        Ok(())
+    };
+    copy().await?;
+
+    old.execute("shop", "SELECT lo_put(8, 0, 'later')").await?;
+    let write = "BEGIN READ WRITE; SELECT lo_put(7, 0, 'local'), lo_from_bytea(9, 'added'); COMMIT";
+    run(new.direct("shop"), write).await?;
+    let ran = fleet.pgleap(&["cancel", &fleet.name, "--dry-run"]).await?;
+    // The background copy may have come first.
+    let is_named = ["loss:large-objects:shop", "shop.large-objects"].map(|text| ran.text().contains(text));
+    ensure!(is_named.contains(&true), "{}", ran.text());
+    copy().await?;
+    ensure!(new.value("shop", OBJECTS).await?.as_deref() == Some("7first 8later"));
+
+    let mut find = std::process::Command::new("find");
+    find.arg(fleet.base.join("n1")).args(["-name", "shop.large-objects.*", "-exec", "cat", "{}", "+"]);
+    let saved = String::from_utf8(find.output()?.stdout)?;
+    ensure!(saved == "loid,pageno,data\n7,0,\\x6c6f63616c\n9,0,\\x6164646564\n", "{saved}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_objects_that_a_reader_writes_are_saved() -> Result<()> {
+    let mut options = Options { rows: 10, ..managed::between_instances("15", "18") };
+    options.fleet.old.nodes.push("o2".into());
+    options.fleet.new_nodes.push("n2".into());
+    let mut scenario = Scenario::begin(options).await?;
+    scenario.explain(Box::pin(write_behind_the_fence(&scenario)).await).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_passwords_that_the_server_confirms_pass() -> Result<()> {
+    const ROLES: &str = "CREATE ROLE hashed LOGIN PASSWORD 'one'; SET password_encryption = 'scram-sha-256'; \
+        CREATE ROLE salted LOGIN PASSWORD 'one' CONNECTION LIMIT 0; CREATE ROLE barred LOGIN PASSWORD 'one'";
+    let mut instance = Instance::create(15, false).await?;
+    let (server, path) = (instance.cluster.primary(), instance.base.join("roles"));
+    server.execute("postgres", ROLES).await?;
+    let rules = server.data_dir.join("pg_hba.conf");
+    std::fs::write(&rules, format!("host all barred all reject\n{}", std::fs::read_to_string(&rules)?))?;
+    server.execute("postgres", "SELECT pg_reload_conf()").await?;
+    let barred = server.direct("postgres").user("barred").password("one").clone();
+    until("the reload", async || Ok(connect(&barred).await.is_err())).await?;
+
+    let mut node = instance.node.clone();
+    node.remote.as_mut().context("not remote")?.role_passwords = path.display().to_string();
+    let session = sql::connect_any(&node).await?;
+    let passes = async |line: &str| {
+        instance.base.user.write(&path, line, 0o600)?;
+        anyhow::Ok(role_passwords::verify(&node, &session).await.is_ok())
+    };
+    for role in ["hashed", "salted"] {
+        let query = format!("SELECT rolname || ':' || rolpassword FROM pg_authid WHERE rolname = '{role}'");
+        let verifier = server.value("postgres", &query).await?.context("no verifier")?;
+        ensure!(passes(&verifier).await? && passes(&format!("{role}:one")).await?, "{role} is refused");
+        let method = if role == "hashed" { "md5" } else { "scram-sha-256" };
+        let change = format!("SET password_encryption = '{method}'; ALTER ROLE {role} PASSWORD 'two'");
+        server.execute("postgres", &change).await?;
+        ensure!(!passes(&verifier).await? && !passes(&format!("{role}:one")).await?, "stale {role} passes");
+    }
+    ensure!(!passes("barred:one").await? && passes("!barred:one").await?);
+    instance.base.passed();
     Ok(())
 }

@@ -35,7 +35,7 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
     (
         "fence",
         When::ReadReplicas,
-        "a cluster with read replicas is fenced by triggers instead, which do not stop nextval(), large objects, changes of roles or replica mode",
+        "a cluster with read replicas is fenced by triggers instead, which do not stop nextval(), changes of roles or replica mode; a large object that a client changes there is saved to a file and overwritten",
         "Make sure that readers do none of these, or omit the read replicas from the fleet file.",
     ),
     (
@@ -60,7 +60,7 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
         "roles",
         When::Always,
         "a password that changes on a remote primary is not replicated, nor are attributes and settings that the login may not set",
-        "Change such passwords in role_passwords too. A switchover tests those that are not verifiers.",
+        "Change such passwords in role_passwords too. A switchover tests them.",
     ),
     (
         "schema",
