@@ -11,6 +11,8 @@ use crate::fleet::Method;
 const FILE_RATE: u64 = 500 << 20;
 /// Bytes a second of one job of a logical copy, including its index builds.
 const JOB_RATE: u64 = 20 << 20;
+/// Each table of a logical copy also takes a fixed time.
+const COPIED_TABLES_PER_SECOND: u64 = 5;
 /// Bytes a second of one job of a validation.
 const VALIDATION_RATE: u64 = 100 << 20;
 /// Bytes of WAL a second that one process replays or decodes.
@@ -153,7 +155,8 @@ impl LogicalCopy {
             1
         };
         let of_largest = largest / rate(ranges.clamp(1, jobs));
-        let seconds = (total / rate(jobs)).max(of_largest).max(1);
+        let tables: u64 = view.leader_server()?.databases.iter().map(|database| database.tables).sum();
+        let seconds = (total / rate(jobs) + tables / COPIED_TABLES_PER_SECOND).max(of_largest).max(1);
         let longest_wave = (options.wave_ms / 1000 + of_largest).min(seconds);
         Some(LogicalCopy { total, rate: rate(jobs), seconds, longest_wave })
     }

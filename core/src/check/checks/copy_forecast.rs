@@ -60,7 +60,7 @@ mod tests {
         }];
         case.server(0).write_rate.get_or_insert_default().wal_bytes_per_second = 1 << 20;
         case.expect_none("copy-forecast");
-        case.expect("forecast", Note, "1.0 MB/s for copying 5.9 GB of tables (100 min)");
+        case.expect("forecast", Note, "1.0 MB/s for copying 5.9 GB of tables (101 min)");
         case.set(0, "max_slot_wal_keep_size", "2047");
         assert!(
             case.findings("copy-forecast")
