@@ -136,6 +136,8 @@ impl Base {
             .env_remove("PGDATA")
             .env_remove("PGHOST")
             .env_remove("PGPORT")
+            .env_remove("PGLEAP_COORDINATOR")
+            .env_remove("PGLEAP_TLS_DIR")
             .current_dir(&self.path);
         command
     }
