@@ -96,7 +96,9 @@ impl Import {
         let source = remote::Server::query(&self.source).await?;
         let major = self.to.unwrap_or_default();
         let target = match &self.target {
-            Some(target) => remote::Target::Remote(remote::Server::query(target).await?),
+            Some(target) => remote::Target::Remote(
+                remote::Server::query(target).await.map_err(|error| error.context("--target"))?,
+            ),
             None => remote::Target::Own {
                 major,
                 superuser: source.superuser("postgres"),

@@ -57,16 +57,16 @@ impl Installation {
         let options = &setup.remote;
         let passwords = options.role_passwords.as_deref().map(text_file::read).transpose()?;
         let mut private = vec![(ROLE_PASSWORDS, passwords.unwrap_or_default())];
-        let mut query = async |connection: &str, ca| -> Result<Server> {
-            let mut server = Server::query(connection).await?;
+        let mut query = async |option: &str, connection: &str, ca| -> Result<Server> {
+            let mut server = Server::query(connection).await.map_err(|error| error.context(option))?;
             private.push((ca, text_file::read(&server.sslrootcert)?));
             server.sslrootcert = installation.config_dir.join(ca);
             server.passfile = installation.config_dir.join("pgpass");
             Ok(server)
         };
-        let source = query(options.source.as_deref().unwrap_or_default(), SOURCE_CA).await?;
+        let source = query("--source", options.source.as_deref().unwrap_or_default(), SOURCE_CA).await?;
         let target = match &options.target {
-            Some(target) => Target::Remote(query(target, TARGET_CA).await?),
+            Some(target) => Target::Remote(query("--target", target, TARGET_CA).await?),
             None => installation.own_server(setup, &source)?,
         };
         let (password, place) = match &target {

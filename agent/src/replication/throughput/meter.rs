@@ -156,7 +156,7 @@ fn hint(bottleneck: Bottleneck) -> &'static str {
         Writes => "Increase max_wal_size and wal_buffers on the subscriber.",
         Locks => "End the session that blocks the apply worker on the subscriber.",
         Cpu => {
-            "Set or increase \"streams\" in [cluster.options] before the start, and give every large table a key."
+            "Give every large table a key. Without remote nodes, set or increase \"streams\" in [cluster.options] before the start."
         }
     }
 }

@@ -89,7 +89,7 @@ fn summary(
         return Problem::warning(
             subject,
             message,
-            format!("Start at a quieter time, or use more streams. {basis}"),
+            format!("Start at a quieter time, or use more streams unless a node is remote. {basis}"),
         );
     }
     let message = format!(

@@ -15,12 +15,16 @@ pub(super) const CHECK: Check = Check {
 };
 
 fn run(view: &View<'_>) -> Verdict {
+    let hint = match view.cluster.old.is_remote() {
+        true => {
+            "Widen them on the cluster that accepts writes. \"pgleap ddl run\" is not available with remote nodes."
+        }
+        false => CHECK.hint,
+    };
     let mut problems = in_databases(
         view,
         |db| &db.overflowing_keys,
-        |subject, keys| {
-            Problem::note(subject, format!("keys are close to overflowing: {}", few(keys)), CHECK.hint)
-        },
+        |subject, keys| Problem::note(subject, format!("keys are close to overflowing: {}", few(keys)), hint),
     )?;
     problems.extend(counted_in_databases(
         view,

@@ -209,9 +209,12 @@ impl<'a> Instance<'a> {
         let row = self.server.query_one(&terminate, &[&database]).await.with_context(|| self.context())?;
         let (pids, wait): (Vec<i32>, _) = (row.get(0), Wait::of(EXIT_TIMEOUT));
         let running = "SELECT FROM pg_stat_activity WHERE pid = ANY ($1)";
-        while self.server.execute(running, &[&pids]).await.with_context(|| self.context())? > 0
-            && wait.again().await
-        {}
+        while self.server.execute(running, &[&pids]).await.with_context(|| self.context())? > 0 {
+            if !wait.again().await {
+                let message = format!("terminated sessions of database \"{database}\" have not exited");
+                return Err(StepError::timeout(Code::CopyFailed, message).context(self.context()));
+            }
+        }
         Ok(())
     }
 
