@@ -82,6 +82,12 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         Code::ResyncInProgress if condition.is_comparison() => {
             (format!("table {subject} was rewritten, and its rows are being compared"), WAIT.into())
         }
+        Code::ResyncInProgress if follower.node.is_remote() => (
+            format!("table {subject} is being resynchronized on {name}"),
+            format!(
+                "{WAIT} Each new table takes seconds; if they appear faster, suspend the application's DDL."
+            ),
+        ),
         Code::ResyncInProgress => (format!("table {subject} is being resynchronized on {name}"), WAIT.into()),
         Code::TableResyncFailed => (
             format!(

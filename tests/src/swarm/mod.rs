@@ -27,7 +27,7 @@ use crate::switching::Side;
 
 /// The status must report a stall within this time.
 pub const REPORT_LIMIT: Duration = Duration::from_secs(60);
-/// A logical copy asks for this if the schema changes during every dump.
+/// A logical copy asks for this if the schema changes during every dump, and a remote subscriber while it copies a new table.
 const SUSPEND_DDL: &str = "suspend the application's DDL";
 
 struct Run {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use super::application::DATABASE;
-use super::{REPORT_LIMIT, Run};
+use super::{REPORT_LIMIT, Run, SUSPEND_DDL};
 use crate::failovers::TIMEOUT;
 use crate::harness::eventually;
 use crate::switching::verb;
@@ -19,14 +19,22 @@ impl Run {
         let fleet = &self.scenario.fleet;
         let started = Instant::now();
         let line = [&[arguments[0], &fleet.name], &arguments[1..]].concat();
+        let mut has_suspended = false;
         loop {
             self.say(format!("pgleap {}", line.join(" ")));
             let ran = fleet.begin(&line).end(TIMEOUT).await?;
             let text = ran.text();
             if ran.code == 0 {
+                if has_suspended {
+                    self.application.suspend_ddl(false);
+                }
                 return Ok(());
             }
             self.say(&text);
+            if text.contains(SUSPEND_DDL) {
+                self.application.suspend_ddl(true);
+                has_suspended = true;
+            }
             let databases =
                 text.lines().filter_map(|line| line.trim().strip_prefix("database \"")?.strip_suffix('"'));
             for database in databases.filter(|_| text.contains(REPLICATE)) {
