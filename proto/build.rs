@@ -6,6 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "node",
         "handover",
         "copy",
+        "snapshot",
         "throughput",
         "traffic",
         "deletions",
@@ -72,6 +73,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         .boxed(".pgleap.node.v1.Node.remote")
         .boxed("PgBouncer.member")
+        .btree_map(".pgleap.snapshot.v1")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -11,6 +11,7 @@ pub mod http_server;
 pub mod metrics;
 pub mod patroni;
 pub mod pg_version;
+pub mod provider;
 pub mod quote;
 pub mod service;
 pub mod slot;

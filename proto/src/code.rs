@@ -101,6 +101,7 @@ codes! {
     CheckRemoteAccess = 1036,
     CheckRemoteTarget = 1037,
     CheckRemoteLimits = 1038,
+    CheckSnapshot = 1039,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,
@@ -243,6 +244,11 @@ codes! {
     NotConvertible = 2614,
     CopyFailed = 2615,
     CopyInterrupted = 2616,
+    ProviderUnavailable = 2617,
+    ProviderRefused = 2618,
+    ForeignResource = 2619,
+    ProviderUpgradeFailed = 2620,
+    SnapshotPositionUnknown = 2621,
     // Phase route
     NodeRecordMissing = 2701,
     PoolerNotStaged = 2702,

@@ -34,6 +34,11 @@ mod generated {
                 tonic::include_proto!("pgleap.node.v1");
             }
         }
+        pub mod snapshot {
+            pub mod v1 {
+                tonic::include_proto!("pgleap.snapshot.v1");
+            }
+        }
         pub mod step {
             pub mod v1 {
                 tonic::include_proto!("pgleap.step.v1");
@@ -66,6 +71,7 @@ pub use generated::pgleap::agent::v1 as agent;
 pub use generated::pgleap::fleet::v1 as fleet;
 pub use generated::pgleap::node::v1 as node;
 pub use generated::pgleap::raft::v1 as raft;
+pub use generated::pgleap::snapshot::v1 as snapshot;
 pub use generated::pgleap::step::v1 as step;
 pub use generated::pgleap::traffic::v1 as traffic;
 

@@ -1,0 +1,3 @@
+//! The provider for RDS and Aurora.
+
+fn main() {}
