@@ -39,6 +39,7 @@ pub async fn call(request: &ProviderRequest) -> Result<ProviderReply, Diagnostic
     };
     let output = tokio::time::timeout(TIMEOUT, exchange).await.map_err(|error| failed(&error))?;
     let output = output.map_err(|error| failed(&error))?;
-    serde_json::from_slice(&output.stdout)
-        .map_err(|_| failed(&format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())))
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        failed(&format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
+    })
 }

@@ -12,6 +12,7 @@ mod outage;
 mod patroni;
 mod reach;
 mod remote;
+mod snapshot;
 pub mod statements;
 
 use std::path::Path;
@@ -78,7 +79,8 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
             join_all(request.poolers.iter().map(|pooler| pooler_logins(config, pooler, query))).await;
         return InspectReply { logins: logins.into_iter().flatten().collect(), ..InspectReply::default() };
     }
-    let nodes = join_all(request.nodes.iter().map(|query| node_facts(config, query))).await;
+    let nodes = join_all(request.nodes.iter().map(|query| node_facts(config, query)));
+    let (nodes, snapshot) = tokio::join!(nodes, Box::pin(snapshot::facts(request)));
     let poolers = join_all(request.poolers.iter().map(|pooler| pooler_facts(config, pooler, request))).await;
     let balancers = join_all(request.balancers.iter().map(balancer_facts)).await;
     let unreadable = |path: &String| {
@@ -93,6 +95,7 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         balancers,
         unreadable_files,
         knows_remote_nodes: true,
+        snapshot,
         ..InspectReply::default()
     }
 }

@@ -6,6 +6,7 @@ pub mod replicate;
 pub mod retire;
 pub mod route;
 pub mod seed;
+mod snapshot;
 pub mod upgrade;
 
 use std::path::Path;
@@ -76,6 +77,10 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::InitCopy(params) => Box::new(copy::InitCopyStep(params)),
         Kind::CopySchema(params) => Box::new(copy::CopySchemaStep(params)),
         Kind::CopyRows(params) => Box::new(copy::CopyRowsStep(params)),
+        Kind::ProviderTask(params) => Box::new(snapshot::ProviderStep(params)),
+        Kind::FindPosition(params) => Box::new(snapshot::FindPositionStep(params)),
+        Kind::CleanCopy(params) => Box::new(snapshot::CleanCopyStep(params)),
+        Kind::ResumeCopy(params) => Box::new(snapshot::ResumeCopyStep(params)),
         Kind::CatchUp(params) => Box::new(replicate::catch_up::CatchUpStep(params)),
         Kind::CheckUpgrade(params) => Box::new(seed::check_upgrade::CheckUpgradeStep(params)),
         Kind::CleanPromoted(params) => Box::new(convert::clean_promoted::CleanPromotedStep(params)),

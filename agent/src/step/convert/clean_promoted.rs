@@ -2,6 +2,8 @@
 //! not keep. It rolls back prepared transactions, and drops subscriptions, logical slots, the copied
 //! publication and its event trigger. The old primary keeps all of them, since nothing done here reaches it
 //! or its publishers. The step also repairs the unlogged sequences that the promotion has corrupted.
+//!
+//! A restored snapshot is cleaned in the same way.
 
 use std::path::PathBuf;
 
@@ -18,6 +20,8 @@ use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
 use serde::{Deserialize, Serialize};
 
+use super::publish::listing;
+use crate::replication::copy::remote::instance::databases;
 use crate::replication::definitions;
 use crate::step::{Probe, Step};
 
@@ -69,8 +73,10 @@ impl CleanPromotedStep {
         pgleap_system::error::required(&self.0.node, "node")
     }
 
-    fn record_path(&self) -> Result<PathBuf> {
-        Ok(PathBuf::from(&self.node()?.data_dir).join(RECORD))
+    /// For a remote node, only the step's log names the objects.
+    fn record_path(&self) -> Result<Option<PathBuf>> {
+        let node = self.node()?;
+        Ok((!node.is_remote()).then(|| PathBuf::from(&node.data_dir).join(RECORD)))
     }
 
     async fn connect(&self, database: &str) -> Result<Session> {
@@ -156,20 +162,17 @@ impl CleanPromotedStep {
     }
 
     fn recorded(&self) -> Result<Inherited> {
-        Ok(marker::read_file(&self.record_path()?)?.unwrap_or_default())
+        let Some(path) = self.record_path()? else { return Ok(Inherited::default()) };
+        Ok(marker::read_file(&path)?.unwrap_or_default())
     }
-}
-
-async fn databases(session: &Session) -> Result<Vec<String>> {
-    let sql = "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY 1";
-    let rows = session.query(sql, &[]).await.with_context(|| "could not list databases")?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
 #[async_trait]
 impl Step for CleanPromotedStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        cx.confine(&self.node()?.data_dir)?;
+        if !self.node()?.is_remote() {
+            cx.confine(&self.node()?.data_dir)?;
+        }
         if self.inherited().await?.is_empty() {
             return Ok(Probe::Done(self.output(self.recorded()?)));
         }
@@ -182,9 +185,17 @@ impl Step for CleanPromotedStep {
         let inherited = self.inherited().await?;
         let mut record = self.recorded()?;
         record.merge(&inherited);
-        marker::write_file(&self.record_path()?, &record)?;
+        if let Some(path) = self.record_path()? {
+            marker::write_file(&path, &record)?;
+        }
         for (gid, database) in &inherited.prepared {
             let session = self.connect(database).await?;
+            if session.is_remote() {
+                let as_owner =
+                    "SELECT set_config('role', owner, false) FROM pg_prepared_xacts WHERE gid = $1";
+                let set = session.execute(as_owner, &[gid]).await;
+                set.with_context(|| format!("could not act as the owner of prepared transaction '{gid}'"))?;
+            }
             let rolled_back = session.batch_execute(&format!("ROLLBACK PREPARED {}", literal(gid))).await;
             rolled_back
                 .with_context(|| {
@@ -218,6 +229,10 @@ impl Step for CleanPromotedStep {
         }
         for database in &inherited.publications {
             let session = self.connect(database).await?;
+            if session.is_remote() {
+                listing::remove(&session, &self.0.publication).await?;
+                continue;
+            }
             let sql = statements::drop_publication(&self.0.publication);
             session.batch_execute(&sql).await.with_context(|| {
                 format!(

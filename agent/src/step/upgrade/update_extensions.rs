@@ -25,6 +25,7 @@ use pgleap_system::error::required;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::error::SqlState;
 
+use crate::replication::copy::remote::instance::databases;
 use crate::step::{Probe, Step};
 
 /// See [`UpdateExtensions`].
@@ -78,7 +79,9 @@ const OUTDATED: &str = concat!(
     ",
     content_of_extensions!(),
     "
-    WHERE a.default_version IS DISTINCT FROM e.extversion ORDER BY 1"
+    WHERE a.default_version IS DISTINCT FROM e.extversion AND NOT ",
+    pgleap_postgres::is_providers_extension!(),
+    " ORDER BY 1"
 );
 
 #[async_trait]
@@ -118,7 +121,7 @@ impl UpdateExtensionsStep {
     async fn outdated(&self) -> Result<Vec<Outdated>> {
         let node = required(&self.0.node, "node")?;
         let mut found = Vec::new();
-        for database in databases(node).await? {
+        for database in databases(&sql::connect_any(node).await?).await? {
             found.extend(outdated_in(node, &database).await?);
         }
         Ok(found)
@@ -223,14 +226,6 @@ async fn outdated_in(node: &Node, database: &str) -> Result<Vec<Outdated>> {
         });
     }
     Ok(found)
-}
-
-async fn databases(node: &Node) -> Result<Vec<String>> {
-    let context = || format!("could not read the databases of node {}", node.name);
-    let session = sql::connect_any(node).await?;
-    let query = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
-    let rows = session.query(query, &[]).await.with_context(context)?;
-    rows.iter().map(|row| row.try_get(0).with_context(context)).collect()
 }
 
 #[cfg(test)]
