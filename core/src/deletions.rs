@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_proto::agent::OnlyCopy;
 use pgleap_proto::node::Node;
+use pgleap_proto::snapshot::Task;
 use pgleap_proto::states::LossKind;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::output;
 use pgleap_proto::traffic::ObserveReply;
 use pgleap_proto::{Code, Diagnostic};
 
-use crate::plan::{OnHost, Phase, PlannedStep, Side};
+use crate::plan::{OnHost, Phase, PlannedStep, Resources, Side};
 use crate::state::audit::shortened;
 use crate::state::events::Event;
 use crate::state::{Command, Operation, Status, StepState};
@@ -206,6 +207,10 @@ pub fn has_stopped_with(operation: &Operation, code: Code) -> bool {
 /// Whether the cluster that accepts writes is meant to have a standby.
 pub fn expects_standby(operation: &Operation) -> bool {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
+    // Aurora's readers share the writer's storage, and do not stream from it.
+    if plan.resources().is_some_and(|resources| resources.is_aurora()) {
+        return false;
+    }
     let nodes = plan.traffic_topology().map(|topology| topology.nodes).unwrap_or_default();
     nodes.iter().filter(|(side, _)| *side == writer).count() > 1
         || writer == Side::New && plan.steps.iter().any(|step| step.conversion().is_some())
@@ -215,6 +220,10 @@ fn retired_nodes(after: &Operation) -> Vec<Node> {
     let nodes = |step: &PlannedStep| match &step.action.kind {
         Some(Kind::RemoveOld(remove)) => remove.old.clone(),
         Some(Kind::ConvertMember(convert)) => Vec::from_iter(convert.member.clone()),
+        Some(Kind::ProviderTask(_)) => {
+            let all = after.plan.traffic_topology().into_iter().flat_map(|topology| topology.nodes);
+            all.filter(|(side, _)| *side == Side::Old).map(|(_, at)| at.what).collect()
+        }
         _ => Vec::new(),
     };
     after.to_retire().filter_map(|id| after.plan.step(id)).flat_map(nodes).collect()
@@ -252,7 +261,45 @@ pub fn list(after: &Operation) -> Vec<String> {
             after.plan.tag
         )
     });
-    BTreeSet::from_iter(nodes.iter().map(directory)).into_iter().chain(objects).collect()
+    let data = match after.plan.resources() {
+        Some(resources) => at_provider(after, resources, &nodes),
+        None => Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(directory))),
+    };
+    data.into_iter().chain(objects).collect()
+}
+
+/// The provider's resources that go with these nodes.
+fn at_provider(after: &Operation, resources: Resources<'_>, nodes: &[Node]) -> Vec<String> {
+    let (members, temporary) = (resources.members(), resources.temporary());
+    if after.status != Status::Cancelling {
+        let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
+        let text = format!(
+            "{} with all {members}, also those that the fleet file does not list (it lists {names}); the final snapshot \"{}\" is kept",
+            resources.source(),
+            resources.final_snapshot()
+        );
+        return Vec::from_iter((!nodes.is_empty()).then_some(text));
+    }
+    let has_started = |task| {
+        after.touched().any(|(id, _)| after.plan.step(id).and_then(PlannedStep::provider_task) == Some(task))
+    };
+    let has_temporary = !after.plan.step_of(Task::DropTemporary).is_some_and(|step| after.is_done(step));
+    let all = [
+        (
+            has_started(Task::Restore),
+            format!("{} with {members}, without a final snapshot", resources.target()),
+        ),
+        (has_started(Task::TakeSnapshot) && has_temporary, format!("the snapshot \"{temporary}\"")),
+        (
+            has_started(Task::CreateParameters) && has_temporary,
+            format!("the parameter groups named \"{temporary}\""),
+        ),
+        (
+            has_started(Task::CreateParameters),
+            format!("the parameter groups named \"{}\"", resources.instances.target),
+        ),
+    ];
+    all.into_iter().filter(|(is_there, _)| *is_there).map(|(_, text)| text).collect()
 }
 
 /// The seeds and new nodes on which a step has started.

@@ -80,8 +80,7 @@ impl Run {
         for finding in run(&self.cluster, &facts, &self.owners, self.api.raft.now()) {
             self.finding(finding).await?;
         }
-        // A move keeps the major, so it restores no schema that could be rehearsed.
-        if !quick && !self.cluster.is_move() {
+        if !quick && self.cluster.restores_schema() {
             self.rehearse(&facts).await?;
         }
         self.summary.next = format!("pgleap plan {}", self.cluster.name);

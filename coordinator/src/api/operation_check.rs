@@ -167,6 +167,7 @@ impl Health<'_> {
             let node = match kind {
                 Kind::StartLeader(start) => &start.node,
                 Kind::InitCopy(copy) if copy.node.as_ref().is_some_and(Node::is_remote) => &copy.node,
+                Kind::ResumeCopy(copy) => &copy.node,
                 Kind::StartReplica(start) => &start.node,
                 Kind::CreateSlots(create) => &create.node,
                 _ => continue,

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use pgleap_core::plan::{Finish, TrafficTopology};
+use pgleap_core::plan::{Finish, Resources, TrafficTopology};
 use pgleap_core::state::{Operation, Side, Status};
 use pgleap_proto::node::Node;
+use pgleap_proto::snapshot::Task;
 
 /// Returns which cluster serves clients, and the remaining manual tasks. Both are empty before the operation ends.
 pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
@@ -26,7 +27,13 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
         }
         (Status::Finished, Side::New) => {
             let is_taken = operation.traffic.finish.as_ref().is_some_and(|order| !order.takeover.is_none());
-            let end = if is_taken { "stopped" } else { "permanently fenced" };
+            let end = if is_source_removed(operation) {
+                "deleted"
+            } else if is_taken && !operation.plan.is_snapshot() {
+                "stopped"
+            } else {
+                "permanently fenced"
+            };
             let text = format!(
                 "PostgreSQL {new} serves clients on {}; the old cluster (PostgreSQL {old}) is {end}",
                 topology.as_ref().map(|topology| new_names(operation, topology)).unwrap_or_default()
@@ -57,10 +64,22 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     if operation.replaces_members() && operation.plan.takes_service() {
         return after_takeover(operation, &topology.new.what);
     }
-    let mut left = vec![
-        "backups and WAL archive: set them up for the new cluster (never use the archive of the old one)"
-            .to_owned(),
-    ];
+    let mut left = match operation.plan.resources() {
+        Some(resources) => vec![
+            format!(
+                "job schedulers: if you use pg_cron or pg_partman_bgw, enable it in the parameter group \"{}\"",
+                resources.instances.target
+            ),
+            format!(
+                "backups, deletion protection and alarms: check those of {}, and add it to your configuration management",
+                resources.target()
+            ),
+        ],
+        None => vec![
+            "backups and WAL archive: set them up for the new cluster (never use the archive of the old one)"
+                .to_owned(),
+        ],
+    };
     let (leader, major) = (&topology.new.what, operation.plan.new_major);
     left.push(if leader.is_remote() {
         format!("failover: check at the provider that {} has a standby", leader.name)
@@ -98,7 +117,10 @@ fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Ve
     left.push(servers(operation, &names(topology, Side::Old), "old"));
     left.extend(old_data(operation));
     left.extend(operation.plan.has_remote().then(|| {
-        "passwords: change those of pgleap's logins, and remove the file role_passwords".to_owned()
+        let has_file =
+            topology.old.what.remote.as_ref().is_some_and(|remote| !remote.role_passwords.is_empty());
+        let file = if has_file { ", and remove the file role_passwords" } else { "" };
+        format!("passwords: change those of pgleap's logins{file}")
     }));
     let has_port = operation.traffic.finish.as_ref().is_some_and(|order| order.takeover.take_port);
     if !has_port && topology.swaps_ports() {
@@ -175,7 +197,13 @@ fn poolers(topology: &TrafficTopology) -> Vec<String> {
 fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
     let stopped = operation.traffic.finish.as_ref().is_some_and(|order| order.decommission);
     let retired = operation.traffic.writer.other();
-    if operation.plan.traffic_topology().is_some_and(|topology| topology.leader(retired).what.is_remote()) {
+    if let Some(resources) = operation.plan.resources() {
+        retired_instance(operation, resources)
+    } else if operation
+        .plan
+        .traffic_topology()
+        .is_some_and(|topology| topology.leader(retired).what.is_remote())
+    {
         format!(
             "the {side} servers ({nodes}) are still running: take a final snapshot, and delete them at the provider"
         )
@@ -193,6 +221,37 @@ fn servers(operation: &Operation, nodes: &str, side: &str) -> String {
              automatic start"
         )
     }
+}
+
+/// What the provider still charges for.
+fn retired_instance(operation: &Operation, resources: Resources<'_>) -> String {
+    let (cluster, members) = (&operation.plan.cluster, resources.members());
+    if operation.traffic.writer == Side::Old {
+        format!(
+            "{} is still running and billed: delete it at the provider, with {members} and the parameter groups named \"{}\"",
+            resources.target(),
+            resources.instances.target
+        )
+    } else if is_source_removed(operation) {
+        format!(
+            "the final snapshot \"{}\" is billed: delete it when you no longer need it, and the old parameter groups",
+            resources.final_snapshot()
+        )
+    } else if operation.abandoned.is_empty() {
+        format!(
+            "{} is still running and billed: \"pgleap finish {cluster} --remove-old\" deletes it with {members}, and keeps a final snapshot",
+            resources.source()
+        )
+    } else {
+        format!(
+            "{} may still be running and billed: delete it at the provider, with {members}",
+            resources.source()
+        )
+    }
+}
+
+fn is_source_removed(operation: &Operation) -> bool {
+    operation.plan.step_of(Task::RemoveSource).is_some_and(|step| operation.is_done(step))
 }
 
 fn names(topology: &TrafficTopology, side: Side) -> String {
@@ -266,6 +325,28 @@ mod tests {
             Some(FinishOrder { takeover: Default::default(), decommission: true, by: "alice".into() });
         add("with --decommission", &operation);
         pgleap_core::golden::check("coordinator/src/api/golden/over.txt", &report);
+    }
+
+    #[test]
+    fn reports_what_the_provider_still_charges_for() {
+        let case = pgleap_core::check::testing::of_file(pgleap_core::fleet::samples::SNAPSHOT);
+        let plan = build(&case.cluster, &case.facts, "shop-1", "pgleap_aaaaaa").unwrap();
+        let begin = Command::StartOperation { id: "shop-1".into(), plan: plan.into(), generation: 0 };
+        let mut state = State::default();
+        state.apply(Position { index: 1, term: 1 }, &envelope(1, begin)).unwrap();
+        let mut operation = (*state.operations["shop-1"]).clone();
+        let report = |operation: &Operation| {
+            let (text, left) = over(operation);
+            format!("{text}\n  {}\n", left.join("\n  "))
+        };
+        operation.status = Status::Finished;
+        let mut text = report(&operation);
+        operation.traffic.writer = Side::New;
+        text += &report(&operation);
+        operation.steps.get_mut("retire.remove_instance").unwrap().state =
+            pgleap_core::state::StepState::Done;
+        text += &report(&operation);
+        pgleap_core::golden::check("coordinator/src/api/golden/over_snapshot.txt", &text);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use pgleap_proto::agent::{InspectReply, InspectRequest};
 
 use super::agents::Agents;
 use crate::explain::{explain_status, no_response};
-use pgleap_core::check::{Facts, files_needed, queries};
+use pgleap_core::check::{Facts, files_needed, operation_queries, queries};
 use pgleap_core::fleet::ClusterSpec;
 
 /// Longest wait for one host. Inspection opens every database of every node on it.
@@ -22,8 +22,7 @@ impl Agents {
 
     /// Remote nodes are probed only for the start of an operation.
     pub(crate) async fn facts_with(&self, cluster: &ClusterSpec, probes: bool) -> Facts {
-        let mut requests = queries(cluster);
-        requests.values_mut().flat_map(|request| &mut request.nodes).for_each(|query| query.probe &= probes);
+        let requests = if probes { queries(cluster) } else { operation_queries(cluster) };
         let facts = self.facts_by(cluster, requests).await;
         Facts { logins: self.first_logins(cluster, &facts).await.unwrap_or_default(), ..facts }
     }

@@ -26,6 +26,8 @@ struct Move<'m> {
     /// The old node whose configuration the new primary will get, as far as it has none of its own.
     upstream: Option<OnHost<Node>>,
     seed_patroni: Option<SeedPatroni>,
+    /// The new primary is yet to be restored from a snapshot of `upstream`.
+    is_target_absent: bool,
 }
 
 impl Agents {
@@ -33,8 +35,18 @@ impl Agents {
     pub(crate) async fn logins(&self, topology: &TrafficTopology, to: Side, source: &ServerFacts) -> Logins {
         let TrafficTopology { cluster, poolers, old, new, .. } = topology;
         let operation = &cluster.operation;
-        self.logins_of(Move { operation, poolers, old, new, to, source, upstream: None, seed_patroni: None })
-            .await
+        self.logins_of(Move {
+            operation,
+            poolers,
+            old,
+            new,
+            to,
+            source,
+            upstream: None,
+            seed_patroni: None,
+            is_target_absent: false,
+        })
+        .await
     }
 
     /// The logins of the first switchover of a cluster. `None`: the facts lack its primary.
@@ -59,12 +71,13 @@ impl Agents {
             source: view.leader_server()?,
             upstream: on_host(cluster.old_node(view.upstream()?.spec)),
             seed_patroni: cluster.seed_patroni(new),
+            is_target_absent: cluster.snapshot.is_some(),
         };
         Some(self.logins_of(first).await)
     }
 
     async fn logins_of(&self, of: Move<'_>) -> Logins {
-        let Move { operation, poolers, old, new, to, source, upstream, seed_patroni } = of;
+        let Move { operation, poolers, old, new, to, source, upstream, seed_patroni, is_target_absent } = of;
         let query = LoginsQuery {
             operation: operation.to_owned(),
             old_leader: Some(old.what.clone()),
@@ -92,11 +105,12 @@ impl Agents {
         logins.source = self.admission(from, AdmissionQuery { arrivals, ..AdmissionQuery::default() }).await;
         let query = AdmissionQuery { arrivals: logins.arrivals_after(), ..AdmissionQuery::default() };
         let certificate = source.settings.get("ssl_cert_file").cloned().unwrap_or_default();
+        let own = AdmissionQuery { seed_patroni, certificate, ..query.clone() };
         let (own, inherited) = tokio::join!(
-            self.admission(there, AdmissionQuery { seed_patroni, certificate, ..query.clone() }),
+            OptionFuture::from((!is_target_absent).then(|| self.admission(there, own))),
             OptionFuture::from(upstream.as_ref().map(|upstream| self.admission(upstream, query))),
         );
-        logins.target = over(own, inherited.unwrap_or_default());
+        logins.target = over(own.unwrap_or_default(), inherited.unwrap_or_default());
         logins
     }
 

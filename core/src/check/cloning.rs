@@ -4,7 +4,6 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::View;
 use super::estimate::is_cloned;
-use crate::fleet::Method;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cloning {
@@ -18,7 +17,7 @@ pub(crate) struct Cloning {
 impl Cloning {
     pub fn of(view: &View<'_>) -> Cloning {
         let cluster = view.cluster;
-        let are_base_backups = cluster.method() != Method::Copy
+        let are_base_backups = cluster.is_cloned()
             && view.new.iter().all(|node| {
                 is_cloned(node)
                     && cluster.neighbor(node.spec).is_none()

@@ -50,6 +50,8 @@ pub enum Need {
     RemoteOld,
     /// A remote new cluster.
     RemoteNew,
+    /// A new cluster of a later major version.
+    NewerMajor,
 }
 
 impl Check {
@@ -61,6 +63,7 @@ impl Check {
             Need::NewHosts => !cluster.new.is_remote(),
             Need::RemoteOld => cluster.old.is_remote(),
             Need::RemoteNew => cluster.new.is_remote(),
+            Need::NewerMajor => cluster.new.version > cluster.old.version,
         };
         self.methods.contains(&cluster.method()) && self.needs.iter().all(is_met)
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pgleap_proto::agent::{
     DatabaseFacts, HostFacts, InspectReply, InspectRequest, NodeFacts, NodeQuery, PatroniSeed, ServerFacts,
 };
+use pgleap_proto::snapshot::SnapshotFacts;
 use serde::{Deserialize, Serialize};
 
 use super::logins::Logins;
@@ -28,9 +29,22 @@ pub struct Facts {
 /// [`View`] relies on the order of nodes in a request: first the old nodes, then for each new node its seed
 /// and the node itself, then the nodes that replace old members.
 pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
+    requests(cluster, false)
+}
+
+/// As [`queries`], for a cluster that has an operation. Remote nodes are not probed, and their provider is not asked.
+pub fn operation_queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
+    requests(cluster, true)
+}
+
+fn requests(cluster: &ClusterSpec, has_operation: bool) -> BTreeMap<String, InspectRequest> {
     let mut requests: BTreeMap<String, InspectRequest> = BTreeMap::new();
     for host in cluster.agents().into_keys() {
         requests.entry(host).or_default();
+    }
+    let is_snapshot = cluster.snapshot.is_some();
+    if let Some(node) = cluster.new_leader().filter(|_| !has_operation) {
+        requests.entry(node.host.clone()).or_default().instances = cluster.instances();
     }
     for pooler in &cluster.poolers {
         let request = requests.entry(pooler.host.clone()).or_default();
@@ -47,16 +61,22 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
     };
     for node in &cluster.old.nodes {
         // Reverse replication connects to the new primary, which usually is not running yet. A refused
-        // connection proves that the network allows it.
-        let reach = cluster.new_leader().map(|leader| cluster.reach_back(leader)).into_iter().collect();
+        // connection proves that the network allows it. A snapshot's has no address yet, but it will connect to the
+        // old primary as that connects to itself.
+        let reach = match is_snapshot {
+            true => vec![cluster.reach_old(node)],
+            false => Vec::from_iter(cluster.new_leader().map(|leader| cluster.reach_back(leader))),
+        };
         let mut fence_logins = vec![cluster.old.replication.user.clone()];
-        fence_logins.extend((!cluster.new.is_remote()).then(|| cluster.new.replication.user.clone()));
+        let is_inherited = is_snapshot && cluster.new.replication.user != cluster.old.replication.user;
+        fence_logins
+            .extend((is_inherited || !cluster.new.is_remote()).then(|| cluster.new.replication.user.clone()));
         let query = NodeQuery {
             node: Some(cluster.old_node(node)),
             reach,
             fence_logins,
             measure_writes: true,
-            probe: node.remote.is_some(),
+            probe: node.remote.is_some() && !has_operation,
             reaches_remote: node.remote.is_some(),
             copy: cluster.copy.clone(),
             ..NodeQuery::default()
@@ -73,11 +93,12 @@ pub fn queries(cluster: &ClusterSpec) -> BTreeMap<String, InspectRequest> {
                 reach,
                 fence_logins: vec![cluster.new.replication.user.clone()],
                 expect_absent: true,
-                probe: true,
+                probe: !has_operation,
                 reaches_remote: true,
                 ..NodeQuery::default()
             };
-            add_query(&node.host, query);
+            // The operation creates the nodes of a snapshot.
+            add_query(&node.host, if is_snapshot && !has_operation { NodeQuery::default() } else { query });
             continue;
         }
         // Standbys will stream from the new primary, which usually is not running yet. Any response from
@@ -217,6 +238,11 @@ impl<'a> View<'a> {
     pub fn outdated_agents(&self) -> impl Iterator<Item = &String> {
         let replies = self.facts.replies.iter().filter(|_| self.cluster.old.is_remote());
         replies.filter(|(_, reply)| !reply.knows_remote_nodes).map(|(host, _)| host)
+    }
+
+    /// What the provider says about a snapshot. None: the agent is unreachable, or of an earlier release.
+    pub fn snapshot(&self) -> Option<&'a SnapshotFacts> {
+        self.facts.replies.get(&self.cluster.new_leader()?.host)?.snapshot.as_ref()
     }
 
     /// Facts of a host.

@@ -25,7 +25,7 @@ pub use direct_clients::{DIRECT_CLIENT_PREFIX, DIRECT_CLIENTS, Group, direct_cli
 #[cfg(test)]
 pub(crate) use evaluate::NOT_CHECKED;
 pub use evaluate::{Check, Need, Problem, Verdict, run, run_some};
-pub use facts::{Facts, NewView, OldView, View, queries, replicated};
+pub use facts::{Facts, NewView, OldView, View, operation_queries, queries, replicated};
 pub use logins::Logins;
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;

@@ -77,6 +77,11 @@ pub fn of(cluster: ClusterSpec) -> Case {
                 nodes,
                 poolers,
                 knows_remote_nodes: true,
+                snapshot: request.instances.map(|instances| pgleap_proto::snapshot::SnapshotFacts {
+                    source_id: "db-SOURCE".into(),
+                    engine_version: format!("{}.2", instances.new_major),
+                    ..Default::default()
+                }),
                 ..Default::default()
             },
         );

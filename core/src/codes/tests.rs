@@ -61,7 +61,7 @@ fn catalogue_explains_exactly_the_codes_of_the_enum() {
 /// Otherwise its errors would be shown with a general code, which breaks alerts on the released one.
 #[test]
 fn every_specific_code_is_raised() {
-    let crates = ["agent", "cli", "common", "coordinator", "core", "host", "postgres", "system"];
+    let crates = ["agent", "aws", "cli", "common", "coordinator", "core", "host", "postgres", "system"];
     let all = crates.map(|name| source(&Path::new(name).join("src"))).concat();
     let name = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect::<String>();
     let raised: BTreeSet<String> = all.split("Code::").skip(1).map(name).collect();

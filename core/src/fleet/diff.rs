@@ -153,6 +153,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
     });
     for (what, changed) in [
         ("copy", old.copy != new.copy),
+        ("snapshot", old.snapshot != new.snapshot),
         ("services", old.services != new.services),
         ("traffic", old.traffic != new.traffic),
         ("waivers", old.waivers != new.waivers),

@@ -19,15 +19,21 @@ pub enum Method {
     Move,
     /// `initdb`, and a logical copy.
     Copy,
+    /// The provider of a managed cluster restores its snapshot, and upgrades it.
+    Snapshot,
 }
 
 impl Method {
     /// Every method.
-    pub const ALL: &[Method] = &[Method::Upgrade, Method::Move, Method::Copy];
+    pub const ALL: &[Method] = &[Method::Upgrade, Method::Move, Method::Copy, Method::Snapshot];
     /// Those that start with a physical clone.
     pub const PHYSICAL: &[Method] = &[Method::Upgrade, Method::Move];
     /// Those that restore the schema into a new cluster.
     pub const RESTORING: &[Method] = &[Method::Upgrade, Method::Copy];
+    /// Those that keep the old cluster's files, and so its indexes and extensions.
+    pub const INHERITING: &[Method] = &[Method::Upgrade, Method::Move, Method::Snapshot];
+    /// Those that a remote old cluster can have.
+    pub const REMOTE: &[Method] = &[Method::Copy, Method::Snapshot];
 }
 
 impl ClusterSpec {
@@ -35,9 +41,25 @@ impl ClusterSpec {
     pub fn method(&self) -> Method {
         match self.copy {
             Some(_) => Method::Copy,
+            None if self.snapshot.is_some() => Method::Snapshot,
             None if self.old.version > 0 && self.old.version == self.new.version => Method::Move,
             None => Method::Upgrade,
         }
+    }
+
+    /// Whether pgleap makes the new nodes from a physical clone.
+    pub fn is_cloned(&self) -> bool {
+        Method::PHYSICAL.contains(&self.method())
+    }
+
+    /// Whether pgleap restores the schema into a new cluster, so that this can be rehearsed.
+    pub fn restores_schema(&self) -> bool {
+        Method::RESTORING.contains(&self.method())
+    }
+
+    /// Whether pgleap or the provider runs `pg_upgrade`.
+    pub fn runs_pg_upgrade(&self) -> bool {
+        self.has_separate_seed() || self.snapshot.is_some() && self.new.version > self.old.version
     }
 
     /// Whether a new node has a second directory and a second set of binaries, of the old major version.

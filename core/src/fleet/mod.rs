@@ -18,6 +18,7 @@ mod remote;
 mod rollout;
 mod rules;
 mod section;
+mod snapshot;
 mod spec;
 mod stages;
 mod suggest;
@@ -33,6 +34,7 @@ pub use notify::{NotifyFormat, NotifySpec, receiver_url};
 pub use policy::{Limits, Opening, Policy, Window, Zone};
 pub use rollout::{WaveMembers, WaveSpec, WindowSpec, divide};
 pub(crate) use rules::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
+pub use snapshot::SnapshotSpec;
 pub use spec::{
     ClusterSpec, DdlSpec, FleetSpec, HostSpec, LoginSpec, NewNodeSpec, NewSpec, OldNodeSpec, OldSpec,
     OptionsSpec, PatroniSpec, TablespaceSpec, ValidateSpec,

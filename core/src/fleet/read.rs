@@ -61,12 +61,13 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let old =
         old(section.section("old", Some("Add [cluster.old] with version, bin_dir and its nodes.")), hosts);
     let new = section.section("new", Some("Add [cluster.new] with version, bin_dir and its nodes."));
-    let method = section.optional_choice("method", &["clone", "copy"]);
+    let method = section.optional_choice("method", &["clone", "copy", "snapshot"]);
     if old.is_remote() && method == Some("clone") {
         section.fault("method", "a node that has a connection string cannot be cloned", "Remove the key.");
     }
-    let is_copy = method == Some("copy") || old.is_remote();
-    let new = new_cluster(new, hosts, &old, is_copy);
+    let is_snapshot = method == Some("snapshot");
+    let is_copy = method == Some("copy") || old.is_remote() && !is_snapshot;
+    let new = new_cluster(new, hosts, &old, is_copy || is_snapshot);
     let mut copy = section.section("copy", None);
     if new.is_remote() {
         remote::refuse(&mut copy, remote::LOCAL_COPY_KEYS);
@@ -75,6 +76,7 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
         section.fault("copy", "applies only to a logical copy", "Add method = \"copy\" to [[cluster]].");
     }
     let copy = Some(super::method::copy_options(copy, new.version)).filter(|_| is_copy);
+    let snapshot = super::snapshot::read(&mut section, is_snapshot);
     let poolers = section.sections("pooler", None).into_iter().map(|one| pooler(one, hosts)).collect();
     let balancers = section.sections("balancer", None).into_iter().map(|one| balancer(one, hosts)).collect();
     let services = section
@@ -87,7 +89,20 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     let options = options(section.section("options", None));
     let waivers = section.sections("waiver", None).into_iter().map(waiver).collect();
     section.finish();
-    ClusterSpec { name, old, new, options, poolers, balancers, services, traffic, guard, waivers, copy }
+    ClusterSpec {
+        name,
+        old,
+        new,
+        options,
+        poolers,
+        balancers,
+        services,
+        traffic,
+        guard,
+        waivers,
+        copy,
+        snapshot,
+    }
 }
 
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
@@ -218,7 +233,12 @@ fn old_node(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldNodeSpec {
     OldNodeSpec { name, host, agent, address, port, socket_dir, data_dir, config_file, rest, remote }
 }
 
-fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, is_copy: bool) -> NewSpec {
+fn new_cluster(
+    mut section: Section<'_, '_>,
+    hosts: &[HostSpec],
+    old: &OldSpec,
+    has_no_seed: bool,
+) -> NewSpec {
     let version = small(section.number("version", PgVersion::OLDEST_TARGET.0.into(), NEWEST_MAJOR, "18"));
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/18/bin\"");
     let is_remote = section.any_has("node", "connection");
@@ -227,7 +247,7 @@ fn new_cluster(mut section: Section<'_, '_>, hosts: &[HostSpec], old: &OldSpec, 
     }
     let superuser = section.optional_text("superuser", "\"dba\"");
     let superuser = superuser.or_else(|| (old.is_remote() && !is_remote).then(|| "postgres".to_owned()));
-    let is_own_seed = is_copy || version > 0 && version == old.version;
+    let is_own_seed = has_no_seed || version > 0 && version == old.version;
     let old_bin_dir = section
         .optional_path("old_bin_dir", "\"/usr/lib/postgresql/15/bin\"")
         .unwrap_or_else(|| if is_own_seed { bin_dir.clone() } else { old.bin_dir.clone() });

@@ -351,14 +351,28 @@ impl<'r, 't> Section<'r, 't> {
         found
     }
 
+    /// As [`Section::optional_choice`], for a required one. None after a fault.
+    pub(super) fn choice(&mut self, key: &'static str, choices: &[&'static str]) -> Option<&'static str> {
+        let choice = self.optional_choice(key, choices);
+        if !self.table.is_some_and(|table| table.contains_key(key)) {
+            self.missing(key, &format!("\"{}\"", choices.join("\" or \"")));
+        }
+        choice
+    }
+
     /// Reads an optional Boolean. False if it is missing.
     pub(super) fn optional_truth(&mut self, key: &'static str) -> bool {
-        let Some(value) = self.find(key) else { return false };
+        self.truth_without_default(key).unwrap_or_default()
+    }
+
+    /// Reads an optional Boolean.
+    pub(super) fn truth_without_default(&mut self, key: &'static str) -> Option<bool> {
+        let value = self.find(key)?;
         let truth = value.get_ref().as_bool();
         if truth.is_none() {
             self.wrong_type(key, value.get_ref(), "true or false", "true");
         }
-        truth.unwrap_or_default()
+        truth
     }
 
     /// Whether the value of a key is a string other than a quoted number.

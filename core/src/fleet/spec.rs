@@ -74,6 +74,9 @@ pub struct ClusterSpec {
     /// Set with `method = "copy"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<CopyOptions>,
+    /// Set with `method = "snapshot"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<super::snapshot::SnapshotSpec>,
 }
 
 /// The old cluster.

@@ -4,6 +4,7 @@ mod faults;
 mod forms;
 mod reference;
 mod remote;
+mod snapshot;
 
 use super::samples::{LEDGER, TRAFFIC};
 use super::*;

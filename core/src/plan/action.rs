@@ -7,6 +7,7 @@ mod replicate;
 mod route;
 mod same_host;
 mod seed;
+pub(super) mod snapshot;
 mod upgrade;
 
 use pgleap_common::statements;

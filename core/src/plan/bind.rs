@@ -68,8 +68,9 @@ pub fn bind(
         Some(Kind::StartReplica(start)) if start.moved.is_none() && !plan.is_copy() => {
             start.verified = sources.verified()?
         }
+        Some(Kind::FindPosition(find)) => find.slots = sources.slots()?,
         Some(Kind::Subscribe(subscribe)) => {
-            subscribe.target_lsn = sources.target_lsn()?;
+            subscribe.target_lsn = sources.start_lsn()?;
             subscribe.slots = sources.slots()?;
         }
         // Step `subscribe` has enabled them, possibly at a position before the target.
@@ -77,7 +78,7 @@ pub fn bind(
             enable.slots.clear()
         }
         Some(Kind::EnableSubscriptions(enable)) => {
-            enable.target_lsn = sources.target_lsn()?;
+            enable.target_lsn = sources.start_lsn()?;
             enable.slots = sources.slots()?;
         }
         Some(Kind::EnableChecksums(enable))
@@ -163,6 +164,18 @@ impl Sources<'_> {
             slots.clone_from(&output.slots);
         }
         Ok(slots.iter().map(|slot| slot.lsn).max().unwrap_or_default())
+    }
+
+    /// The position from which subscriptions replicate. A snapshot is later than the slots.
+    fn start_lsn(&self) -> Result<u64, BindError> {
+        if self.step.phase != Phase::Replicate || !self.plan.is_snapshot() {
+            return self.target_lsn();
+        }
+        let source = self.id(Phase::Convert, "find_position", Each::Leader)?;
+        match self.output(&source)? {
+            Some(OutputKind::Recovered(output)) if output.lsn > 0 => Ok(output.lsn),
+            _ => Err(self.error(&source, "the output has no LSN")),
+        }
     }
 
     /// Fingerprint of the rehearsed schema. Empty: the rehearsal reported none.

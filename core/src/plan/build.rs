@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_proto::agent::DatabaseFacts;
+use pgleap_proto::snapshot::Instances;
+use pgleap_proto::snapshot::instances::Service;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::{Code, Diagnostic};
 
@@ -58,11 +60,10 @@ pub fn build(cluster: &ClusterSpec, facts: &Facts, operation: &str, tag: &str) -
             if row.applies_to(cluster) {
                 steps.extend(step(row, &draft, subject, after));
             } else {
-                // The steps of a copy are a branch beside those of a clone, which already follow the same steps.
-                bridges.insert(
-                    row.id(subject.name()),
-                    if row.methods == [Method::Copy] { Vec::new() } else { after },
-                );
+                // The steps of a copy or a snapshot are a branch beside those of a clone, which already follow the
+                // same steps.
+                let is_branch = matches!(row.methods, [Method::Copy | Method::Snapshot]);
+                bridges.insert(row.id(subject.name()), if is_branch { Vec::new() } else { after });
             }
         }
     }
@@ -163,7 +164,25 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
         reverse_slots,
         connectable,
         jobs: cluster.jobs(cpus),
+        instances: instances(view)?,
     })
+}
+
+/// Pins what the provider has reported, so that no step can meet another source or choose another version.
+fn instances(view: &View<'_>) -> Result<Instances, String> {
+    let Some(mut instances) = view.cluster.instances() else { return Ok(Instances::default()) };
+    let facts = view.snapshot().ok_or("the agent does not support the method \"snapshot\"")?;
+    if let Some(error) = &facts.error {
+        return Err(format!("could not ask the provider ({})", error.message));
+    }
+    if facts.source_id.is_empty() || facts.engine_version.is_empty() {
+        return Err(
+            "the provider did not report the old cluster's resource ID and the new version".to_owned()
+        );
+    }
+    instances.source_id.clone_from(&facts.source_id);
+    instances.choices.get_or_insert_default().engine_version = Some(facts.engine_version.clone());
+    Ok(instances)
 }
 
 fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
@@ -173,6 +192,10 @@ fn subjects<'c>(row: &Row, cluster: &'c ClusterSpec) -> Vec<Subject<'c>> {
     let seeded = cluster.new.patroni.as_ref().is_some_and(|patroni| !patroni.seed_scope.is_empty());
     match row.each {
         Each::Leader => new.take(1).collect(),
+        Each::LeaderOnRds => {
+            let is_rds = cluster.snapshot.as_ref().is_some_and(|snapshot| snapshot.service == Service::Rds);
+            new.take(usize::from(is_rds)).collect()
+        }
         Each::Replica => new.skip(1).collect(),
         Each::New => new.collect(),
         Each::UnderPatroni => new.take(usize::from(cluster.old.patroni.is_some())).collect(),
@@ -237,7 +260,7 @@ fn step(
             .replace("{old}", &draft.old_leader.name)
             .replace("{leader}", &source.unwrap_or(draft.new_leader).name)
     };
-    let remote = remote::description(row).filter(|_| row.is_remote(draft.cluster));
+    let remote = remote::description(row, draft.cluster.method()).filter(|_| row.is_remote(draft.cluster));
     Some(PlannedStep {
         id: row.id(subject.name()),
         phase: row.phase,

@@ -79,6 +79,7 @@ impl Plan {
                 | Kind::EnableSubscriptions(EnableSubscriptions { slots, .. })
                 | Kind::CatchUp(CatchUp { slots, .. })
                 | Kind::Validate(Validate { slots, .. }) => List::Slots(slots),
+                Kind::FindPosition(find) => List::Slots(&mut find.slots),
                 Kind::CheckConversion(check) => List::Names(&mut check.databases),
                 Kind::InitCopy(copy) | Kind::CopySchema(copy) | Kind::CopyRows(copy) => {
                     List::Pairs(&mut copy.cluster.as_mut()?.databases)

@@ -3,6 +3,7 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::node::{Conninfo, Node, SeedPatroni, TablespaceMap};
+use pgleap_proto::snapshot::Instances;
 use pgleap_proto::step::{DatabaseSlot, Durability, Moved};
 use pgleap_proto::traffic::{Cluster, Leader, SideDatabase};
 
@@ -41,6 +42,8 @@ pub(super) struct Draft<'a> {
     pub connectable: Vec<&'a DatabaseFacts>,
     /// Number of parallel jobs.
     pub jobs: u32,
+    /// For a snapshot: both clusters, with the source's resource ID and the new version.
+    pub instances: Instances,
 }
 
 impl Draft<'_> {

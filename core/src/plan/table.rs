@@ -53,6 +53,8 @@ pub struct Row {
 pub enum Each {
     /// One step, for the new primary.
     Leader,
+    /// One step for the new primary, only if it is restored from the snapshot of an RDS instance.
+    LeaderOnRds,
     /// One step for each new standby.
     Replica,
     /// One step for each new node, including the primary.
@@ -149,7 +151,7 @@ impl Row {
 
     /// Whether several nodes have steps of this name, so that ids need the node's name.
     pub fn is_per_node(&self) -> bool {
-        !matches!(self.each, Each::Leader | Each::UnderPatroni | Each::LeaderToPatroni)
+        !matches!(self.each, Each::Leader | Each::LeaderOnRds | Each::UnderPatroni | Each::LeaderToPatroni)
             || rows().any(|row| row.phase == self.phase && row.name == self.name && row.each == Each::Replica)
     }
 

@@ -68,6 +68,7 @@ impl Plan {
     pub fn has_remote(&self) -> bool {
         self.steps.iter().any(|step| match &step.action.kind {
             Some(Kind::CopyRows(copy)) => copy.cluster.as_ref().is_some_and(|cluster| cluster.has_remote()),
+            Some(Kind::ProviderTask(_)) => true,
             _ => false,
         })
     }

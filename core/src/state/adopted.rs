@@ -39,14 +39,20 @@ impl Operation {
 
     /// Whether the new cluster is promoted, and so no longer depends on the node that it was cloned from.
     fn is_converted(&self) -> bool {
-        self.has_done(|kind| matches!(kind, Kind::RecoverTo(_) | Kind::CopyRows(_)))
+        self.has_done(|kind| matches!(kind, Kind::RecoverTo(_) | Kind::CopyRows(_) | Kind::FindPosition(_)))
     }
 
     /// Whether a cluster can fail over. The new one can once all of its nodes run the new version.
     pub fn may_fail_over(&self, side: Side) -> bool {
         side == Side::Old
             || self.has_done(|kind| {
-                matches!(kind, Kind::StartLeader(_) | Kind::HandOver(_) | Kind::DropPhysicalSlot(_))
+                matches!(
+                    kind,
+                    Kind::StartLeader(_)
+                        | Kind::HandOver(_)
+                        | Kind::DropPhysicalSlot(_)
+                        | Kind::ResumeCopy(_)
+                )
             })
     }
 

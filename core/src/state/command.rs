@@ -455,6 +455,14 @@ impl Command {
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
+                if plan.is_snapshot() =>
+            {
+                19
+            }
+            Command::StartOperation { plan, .. }
+            | Command::StartRehearsal { plan, .. }
+            | Command::Redirected { plan, .. }
+            | Command::Admit { plan, .. }
                 if plan.has_remote() =>
             {
                 18

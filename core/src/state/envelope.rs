@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::command::Command;
 
 /// Version of the commands that this program writes, and the highest that it reads.
-pub const COMMAND_VERSION: u32 = 18;
+pub const COMMAND_VERSION: u32 = 19;
 
 /// A command as a log entry holds it, in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -21,6 +21,7 @@ mod format_5;
 mod play;
 mod remote;
 mod same_host;
+mod snapshot;
 mod tries;
 
 use std::sync::Arc;

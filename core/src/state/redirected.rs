@@ -76,8 +76,9 @@ pub(super) fn redirected(
     if let Some(step) = known.steps.iter().find(|step| matches!(state(step), Some(StepState::Started(_)))) {
         return Err(wrong_state(operation, &format!("step \"{}\" is in progress", step.id)));
     }
-    let recovers =
-        |step: &&PlannedStep| matches!(step.action.kind, Some(Kind::RecoverTo(_) | Kind::CopyRows(_)));
+    let recovers = |step: &&PlannedStep| {
+        matches!(step.action.kind, Some(Kind::RecoverTo(_) | Kind::CopyRows(_) | Kind::FindPosition(_)))
+    };
     if !known.steps.iter().filter(recovers).all(|step| state(step) == Some(&StepState::Done)) {
         return Err(wrong_state(
             operation,

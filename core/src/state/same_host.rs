@@ -195,7 +195,14 @@ pub(super) fn check_finish(operation: &Operation, takeover: Takeover) -> Result<
             "the borrowed members would not return to the old cluster",
             "To keep the old cluster, run \"pgleap cancel\".",
         )
-    } else if !takeover.is_none() && (keeps_old || !plan.is_on_same_hosts()) {
+    } else if plan.is_snapshot() && takeover.take_port {
+        ("--take-port does not apply to a managed instance", "Omit the option.")
+    } else if plan.is_snapshot() && takeover.remove_old && keeps_old {
+        (
+            "--remove-old requires that the new cluster accepts writes",
+            "Omit the option, or switch over first.",
+        )
+    } else if !takeover.is_none() && !plan.is_snapshot() && (keeps_old || !plan.is_on_same_hosts()) {
         (
             "--take-port and --remove-old require that the new cluster accepts writes, and that each of its nodes is on the host of an old node",
             "Omit these options.",

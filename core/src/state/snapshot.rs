@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 
 /// The highest version of snapshots that this program reads.
-const SNAPSHOT_VERSION: u32 = 14;
+const SNAPSHOT_VERSION: u32 = 15;
+/// What it writes while no plan has tasks for a provider.
+const WITHOUT_PROVIDERS: u32 = 14;
 /// What it writes while no plan has a remote node.
 const WITHOUT_REMOTE_NODES: u32 = 13;
 /// What it writes while the lag limits of no active operation have changed.
@@ -69,8 +71,10 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.operations.values().any(|operation| operation.plan.has_remote()) {
+        let version = if self.operations.values().any(|operation| operation.plan.is_snapshot()) {
             SNAPSHOT_VERSION
+        } else if self.operations.values().any(|operation| operation.plan.has_remote()) {
+            WITHOUT_PROVIDERS
         } else if self.active().any(|operation| operation.traffic.has_changed_limits) {
             WITHOUT_REMOTE_NODES
         } else if self.operations.values().any(|operation| operation.plan.needs_format_13()) {

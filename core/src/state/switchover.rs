@@ -315,10 +315,12 @@ pub(super) fn finish(
     };
     if decommission && topology.leader(operation.traffic.writer.other()).what.is_remote() {
         let error = Diagnostic::new(Code::WrongOperationState, "pgleap cannot stop a remote node");
-        return Err(rejected(
-            operation,
-            error.with_hint("Omit --decommission, and delete the instance at its provider."),
-        ));
+        let hint = if operation.plan.is_snapshot() && operation.traffic.writer == Side::New {
+            "Omit --decommission. To delete the old instance and keep a final snapshot, use --remove-old."
+        } else {
+            "Omit --decommission, and delete the instance at its provider."
+        };
+        return Err(rejected(operation, error.with_hint(hint)));
     }
     if operation.traffic.switchover.as_ref().is_some_and(|switchover| switchover.served) {
         end(operation, entry, Some((None, &[])));

@@ -1,12 +1,12 @@
 //! Columns of types that pg_upgrade refuses. pg_upgrade's own check finds them, too, but only after the new
 //! node has been seeded.
 
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Need, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "column-types",
-    methods: &[Method::Upgrade],
-    needs: &[],
+    methods: &[Method::Upgrade, Method::Snapshot],
+    needs: &[Need::NewerMajor],
     verifies: "No column has a data type that pg_upgrade rejects.",
     why: "pg_upgrade rejects columns whose stored values are unreadable or have another meaning in the new version.",
     hint: "Change the type of these columns to text, or drop them.",

@@ -22,7 +22,7 @@ fn run(view: &View<'_>) -> Verdict {
         let subject = format!("database \"{}\"", db.name);
         if db.name == "template0" {
             // pg_upgrade refuses this: check.c, check_is_install_user and check_for_connection_status.
-            if db.allow_connections && view.cluster.has_separate_seed() {
+            if db.allow_connections && view.cluster.runs_pg_upgrade() {
                 problems.push(Problem::error(
                     subject,
                     "the database allows connections, which pg_upgrade rejects",
@@ -32,7 +32,7 @@ fn run(view: &View<'_>) -> Verdict {
         } else if !db.allow_connections {
             problems.push(Problem::error(
                 subject,
-                if !view.cluster.has_separate_seed() {
+                if !view.cluster.runs_pg_upgrade() {
                     "the database does not allow connections, so it cannot be replicated"
                 } else {
                     "the database does not allow connections, so pg_upgrade rejects the whole cluster"

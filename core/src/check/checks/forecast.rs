@@ -34,6 +34,9 @@ fn run(view: &View<'_>) -> Verdict {
     let estimate = Estimate::of(view, server, rate)?;
     let limits = limits(view, view.leader()?.facts?, server, rate);
     let subject = &format!("cluster {}", view.cluster.name);
+    if view.cluster.snapshot.is_some() {
+        return Some(vec![of_snapshot(subject, estimate.load, limits.first(), server, rate)]);
+    }
     let mut problems = vec![summary(subject, &estimate, limits.first(), server, rate)];
     // The check "copy-forecast" covers the WAL of a copy.
     for limit in limits.iter().filter(|limit| !limit.is_about_wal || view.cluster.method() != Method::Copy) {
@@ -75,22 +78,9 @@ fn summary(
         busiest_rows(server, rate),
         estimate.assumptions
     );
-    let reserve = nearest
-        .filter(|limit| limit.seconds < HORIZON)
-        .map(|limit| {
-            format!("; slots that nothing reads reach {} after {}", limit.name, seconds(limit.seconds))
-        })
-        .unwrap_or_default();
+    let reserve = reserve(nearest);
     if estimate.load >= 1.0 {
-        let message = format!(
-            "the operation may never become ready: the write rate is {:.1} times what replication is assumed to sustain{reserve}",
-            estimate.load
-        );
-        return Problem::warning(
-            subject,
-            message,
-            format!("Start at a quieter time, or use more streams unless a node is remote. {basis}"),
-        );
+        return overloaded(subject, estimate.load, &reserve, &basis);
     }
     let message = format!(
         "ready for switchover in about {} (seeding {}, without replication {}, catching up {}, validation {}); \
@@ -104,6 +94,50 @@ fn summary(
         xids(estimate.standstill)
     );
     Problem::note(subject, message, basis)
+}
+
+/// Only the provider knows how long it takes, so this has no durations but those that follow from the write rate.
+fn of_snapshot(
+    subject: &str,
+    load: f64,
+    nearest: Option<&Limit>,
+    server: &ServerFacts,
+    rate: &WriteRate,
+) -> Problem {
+    let basis = format!(
+        "Measured: {} of data; and each second, in a sample of a few seconds, {} of WAL and {} rows of the busiest \
+         database. \"pgleap rehearse\" measures the times.",
+        bytes(server.size_bytes),
+        bytes(rate.wal_bytes_per_second),
+        busiest_rows(server, rate)
+    );
+    let reserve = reserve(nearest);
+    if load >= 1.0 {
+        return overloaded(subject, load, &reserve, &basis);
+    }
+    let message = format!(
+        "the time until the operation is ready depends on the provider; meanwhile the slots retain {} of WAL an hour{reserve}",
+        bytes(during(3600.0, rate.wal_bytes_per_second))
+    );
+    Problem::note(subject, message, basis)
+}
+
+fn reserve(nearest: Option<&Limit>) -> String {
+    let near = nearest.filter(|limit| limit.seconds < HORIZON);
+    near.map(|limit| {
+        format!("; slots that nothing reads reach {} after {}", limit.name, seconds(limit.seconds))
+    })
+    .unwrap_or_default()
+}
+
+fn overloaded(subject: &str, load: f64, reserve: &str, basis: &str) -> Problem {
+    Problem::warning(
+        subject,
+        format!(
+            "the operation may never become ready: the write rate is {load:.1} times what replication is assumed to sustain{reserve}"
+        ),
+        format!("Start at a quieter time, or use more streams unless a node is remote. {basis}"),
+    )
 }
 
 /// The limits of the old primary, the nearest first. They rest on measurements alone.
@@ -129,6 +163,11 @@ fn limits(view: &View<'_>, primary: &NodeFacts, server: &ServerFacts, rate: &Wri
             megabytes.map(|size| size << 20),
             "max_slot_wal_keep_size",
             "Raise it. A reload is sufficient.",
+        ),
+        of_wal(
+            view.cluster.snapshot.as_ref().map(|_| view.cluster.guard.budget()),
+            "wal_budget",
+            "Raise it in [cluster.guard], and keep that much storage free.",
         ),
         rate.xids_per_second.and_then(|xids| time(RELEASE_XID_AGE.into(), xids)).map(|seconds| Limit {
             name: format!("the age limit ({RELEASE_XID_AGE} transactions)"),

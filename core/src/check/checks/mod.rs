@@ -76,6 +76,7 @@ mod senders;
 mod sequences;
 mod shared_hosts;
 mod slots;
+mod snapshot;
 mod standby_minor;
 mod subscriptions;
 mod synchronous;
@@ -100,6 +101,7 @@ pub(super) const WAIVABLE_ERRORS: [&str; 1] = [untested_major::CHECK.name];
 pub static TABLE: &[Check] = &[
     agents::CHECK,
     roles::CHECK,
+    snapshot::CHECK,
     remote::access::CHECK,
     remote::privileges::CHECK,
     remote::roles::CHECK,

@@ -1,12 +1,12 @@
 //! What pg_upgrade refuses between these majors, beside columns' types. Its own check finds it, too, but only after
 //! the new nodes have been seeded.
 
-use super::{Check, Method, Problem, Verdict, View, databases, few};
+use super::{Check, Method, Need, Problem, Verdict, View, databases, few};
 
 pub(super) const CHECK: Check = Check {
     name: "pg-upgrade",
-    methods: Method::RESTORING,
-    needs: &[],
+    methods: &[Method::Upgrade, Method::Copy, Method::Snapshot],
+    needs: &[Need::NewerMajor],
     verifies: "The databases contain no objects that pg_upgrade rejects between these major versions.",
     why: "pg_upgrade rejects objects that the new version does not support or stores differently.",
     hint: "Change or drop the objects as the finding says.",

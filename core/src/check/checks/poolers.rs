@@ -26,7 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
             if !facts.refused.is_empty() {
                 problems.push(problem(subject.clone(), &facts.refused));
             }
-            problems.extend(unreached(subject.clone(), pooler));
+            problems.extend(unreached(subject.clone(), pooler, view.cluster.method()));
             let hint =
                 "Inform the application owners, or use a PgBouncer older than 1.26 during the operation.";
             problems
@@ -72,9 +72,12 @@ fn members_without_pooler(view: &View<'_>) -> Vec<Problem> {
 }
 
 /// A virtual address or a Consul name may not resolve to a host until the new cluster has a primary.
-fn unreached(subject: String, pooler: &PoolerFacts) -> Option<Problem> {
+fn unreached(subject: String, pooler: &PoolerFacts, method: Method) -> Option<Problem> {
     let why = Some(pooler.unreached.clone()).filter(|why| !why.is_empty())?;
-    Some(if pooler.by_endpoint {
+    Some(if method == Method::Snapshot {
+        let hint = "No action is required, because the new instance does not exist yet. When the operation is ready for switchover, \"pgleap switchover --dry-run\" tests it again.";
+        Problem::note(subject, why, hint)
+    } else if pooler.by_endpoint {
         let hint = "No action is required if this address becomes available with the new primary. Otherwise, correct new_endpoint or allow the connection. When the operation is ready for switchover, \"pgleap switchover --dry-run\" tests it again.";
         Problem::note(subject, why, hint)
     } else {

@@ -42,6 +42,7 @@ fn run(view: &View<'_>) -> Verdict {
     // Reverse replication connects from the old primary, on whichever host that is.
     for old in view.old.iter().filter(|old| old.server().is_some_and(|server| !server.in_recovery)) {
         for reach in old.facts.into_iter().flat_map(|facts| &facts.reach) {
+            has_facts |= view.cluster.snapshot.is_some();
             let Some(target) = &reach.target else { continue };
             let subject = format!("from host {} to {}:{}", old.spec.host, target.host, target.port);
             problems.extend(if view.cluster.new.is_remote() {

@@ -6,7 +6,7 @@ use super::{Check, Method, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "reindex",
-    methods: Method::PHYSICAL,
+    methods: Method::INHERITING,
     needs: &[],
     verifies: "No index depends on locale behavior that changes in the new version.",
     why: "Since PostgreSQL 18, full-text search and pg_trgm use the database's locale provider instead of libc. Their indexes are copied unchanged and may then miss rows.",

@@ -30,7 +30,11 @@ fn run(view: &View<'_>) -> Verdict {
         problems = vec![Problem::warning(
             &cluster,
             "pg_cron or pg_partman_bgw runs jobs, and pgleap cannot stop it on a remote node",
-            "Stop it yourself before each switchover, and let it run only on the cluster that accepts writes.",
+            if view.cluster.snapshot.is_some() {
+                "The new cluster's parameter groups disable it. At each switchover, stop it yourself on one cluster, and enable it on the other."
+            } else {
+                "Stop it yourself before each switchover, and let it run only on the cluster that accepts writes."
+            },
         )];
     }
     let preloaded = |extension: &str| match extension {

@@ -1,14 +1,19 @@
-//! A logical copy has no physical seed, and has to learn of all DDL while it runs.
+//! Neither a logical copy nor a snapshot has a physical seed, and both have to learn of all DDL while they run.
 
 use super::super::reader::Reader;
 use super::super::spec::{DdlSpec, FleetSpec};
 use super::new_path;
 
 pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
-    for (c, cluster) in spec.clusters.iter().enumerate().filter(|(_, cluster)| cluster.copy.is_some()) {
+    for (c, cluster) in spec.clusters.iter().enumerate().filter(|(_, cluster)| !cluster.is_cloned()) {
+        let method = if cluster.snapshot.is_some() { "snapshot" } else { "copy" };
         let refuse = |key: String, is_set: bool| {
             if is_set && !reader.is_faulty(&key) {
-                reader.fault(&key, "cannot be combined with method = \"copy\"", "Remove the key.");
+                reader.fault(
+                    &key,
+                    format!("cannot be combined with method = \"{method}\""),
+                    "Remove the key.",
+                );
             }
         };
         refuse(format!("cluster[{c}].options.ddl"), cluster.options.ddl == DdlSpec::Warn);

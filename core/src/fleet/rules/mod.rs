@@ -13,6 +13,7 @@ mod paths;
 mod patroni;
 mod remote;
 mod rollout;
+mod snapshot;
 mod traffic;
 mod versions;
 
@@ -21,9 +22,10 @@ use super::spec::FleetSpec;
 pub(crate) use names::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
 
 /// All rules, with those whose faults matter most first.
-const RULES: [fn(&FleetSpec, &Reader<'_>); 14] = [
+const RULES: [fn(&FleetSpec, &Reader<'_>); 15] = [
     names::apply,
     hosts::apply,
+    snapshot::apply,
     remote::apply,
     copy::apply,
     versions::apply,

@@ -27,7 +27,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Acti
         databases: draft.replicated_names(),
         inherited: false,
         remote_major: if draft.cluster.old.is_remote() { draft.cluster.old.version } else { 0 },
-        is_cloned: draft.cluster.method() != crate::fleet::Method::Copy,
+        is_cloned: draft.cluster.is_cloned(),
         ddl: DdlPolicy::from(draft.cluster.options.ddl).into(),
         reverse_tag: draft.reverse_tag(),
         logins: draft.logins().map(str::to_owned).into(),
@@ -46,8 +46,8 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Actio
         timeout_ms: draft.cluster.options.slot_timeout_ms,
         // PostgreSQL before 17 has no failover slots.
         failover: PgVersion(draft.cluster.old.version).has(Feature::FailoverSlots),
-        // They would retain the WAL of a whole logical copy.
-        trailing_slots: draft.cluster.copy.is_none() && !draft.cluster.new_replicas().is_empty(),
+        // They would retain the WAL of a whole logical copy, or of the restore of a snapshot.
+        trailing_slots: draft.cluster.is_cloned() && !draft.cluster.new_replicas().is_empty(),
     }))
 }
 

@@ -11,6 +11,7 @@ pub(super) mod replicate;
 pub(super) mod route;
 pub(super) mod same_host;
 pub(super) mod seed;
+pub(super) mod snapshot;
 pub(super) mod upgrade;
 
 use pgleap_common::pg_version::PgVersion;
@@ -55,7 +56,7 @@ fn subscribe(
     name: &str,
 ) -> Vec<String> {
     if node.is_remote() {
-        return remote::subscribe(node, publisher, slots, name);
+        return remote::subscribe(node, publisher, slots, name, SLOTS_LSN);
     }
     let role = [statements::create_subscription_owner(name), statements::let_subscription_owner_write(name)];
     let one = |slot: &DatabaseSlot| {

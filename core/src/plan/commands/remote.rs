@@ -7,7 +7,8 @@ use pgleap_proto::step::DatabaseSlot;
 use super::super::draft::Draft;
 use super::super::quote::{program, psql};
 use super::super::table::Row;
-use super::SLOTS_LSN;
+use super::super::types::Phase;
+use crate::fleet::Method;
 
 /// Replaces the same fields of a [`Row`].
 #[derive(Clone, Copy)]
@@ -18,7 +19,7 @@ pub(in crate::plan) struct Description {
 }
 
 /// None: the row describes the step on a remote node, too.
-pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
+pub(in crate::plan) fn description(row: &Row, method: Method) -> Option<Description> {
     Some(match row.name {
         "rehearse" => Description {
             title: "Restore the schema of {upstream} into a temporary database of {node}",
@@ -48,8 +49,24 @@ pub(in crate::plan) fn description(row: &Row) -> Option<Description> {
         },
         "fence_node" => Description {
             title: row.title,
-            undo: Some("the fence is lifted when step init_copy is undone"),
+            undo: Some(match method {
+                Method::Snapshot => "the fenced instance is deleted when step restore is undone",
+                _ => "the fence is lifted when step init_copy is undone",
+            }),
             commands: fence,
+        },
+        "subscribe" if method == Method::Snapshot && row.phase == Phase::Replicate => Description {
+            title: "Create a subscription in every database of {node} at the exact LSN of the snapshot",
+            undo: row.undo,
+            commands: |draft| {
+                subscribe(
+                    &draft.leader_node(),
+                    &draft.publisher(),
+                    &draft.slots,
+                    draft.tag,
+                    "<LSN of the snapshot>",
+                )
+            },
         },
         _ => return None,
     })
@@ -99,6 +116,7 @@ pub(super) fn subscribe(
     publisher: &Conninfo,
     slots: &[DatabaseSlot],
     name: &str,
+    position: &str,
 ) -> Vec<String> {
     let (passfile, sslrootcert, sslmode) = (String::new(), String::new(), "require".to_owned());
     let login = Conninfo { passfile, sslrootcert, sslmode, ..publisher.clone() };
@@ -114,7 +132,7 @@ pub(super) fn subscribe(
         psql(node, &slot.database, &[statement])
     };
     let rest = format!(
-        "# advance each new origin to {SLOTS_LSN}, and list the tables by a refresh against the node itself"
+        "# advance each new origin to {position}, and list the tables by a refresh against the node itself"
     );
     slots.iter().map(create).chain([rest]).collect()
 }

@@ -15,7 +15,7 @@ use crate::fleet::{BalancerSpec, NewNodeSpec, OldNodeSpec, PoolerKind, PoolerSpe
 pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
     let old = draft.old_leader_node();
     let mut statements = statements::create_marker(draft.tag);
-    if draft.cluster.method() != crate::fleet::Method::Copy {
+    if draft.cluster.is_cloned() {
         statements.push(statements::record_positions(draft.tag));
     }
     let mut commands: Vec<String> =

@@ -7,7 +7,7 @@ use pgleap_proto::node::Capability::{
 };
 
 use super::After::{All, Leader as OfLeader, Same};
-use super::Each::{Leader, Replica};
+use super::Each::{Leader, LeaderOnRds, Replica};
 use super::Phase::{Convert, Seed};
 use super::{At, Row};
 use crate::fleet::Method;
@@ -28,7 +28,12 @@ pub(super) static ROWS: &[Row] = &[
         waits_for: Some(
             "disk space for WAL on {old}, and open transactions that have altered tables, up to slot_timeout",
         ),
-        after: &[All(Seed, "start_standby"), OfLeader(Seed, "check_upgrade"), OfLeader(Seed, "init_copy")],
+        after: &[
+            All(Seed, "start_standby"),
+            OfLeader(Seed, "check_upgrade"),
+            OfLeader(Seed, "init_copy"),
+            OfLeader(Seed, "create_parameters"),
+        ],
         finish: Finish::TakeBack,
         methods: Method::ALL,
         needs: &[Publications, EventTriggers],
@@ -189,5 +194,65 @@ pub(super) static ROWS: &[Row] = &[
         needs: &[Subscriptions, Publications, Replication],
         action: Builder::New(action::copy_rows),
         commands: Builder::New(commands::copy::copy_rows),
+    },
+    Row {
+        phase: Convert,
+        name: "take_snapshot",
+        each: LeaderOnRds,
+        at: At::NewLeader,
+        title: "Take a snapshot of {old}",
+        undo: Some("deletes the snapshot"),
+        waits_for: Some("the provider to complete the snapshot"),
+        after: &[OfLeader(Convert, "create_slots")],
+        finish: Finish::Keep,
+        methods: &[Method::Snapshot],
+        needs: &[],
+        action: Builder::New(action::snapshot::take_snapshot),
+        commands: Builder::New(commands::snapshot::take_snapshot),
+    },
+    Row {
+        phase: Convert,
+        name: "restore",
+        each: Leader,
+        at: At::NewLeader,
+        title: "Create {node} from the storage of {old}, with the temporary parameters",
+        undo: Some("deletes the new instance or Aurora cluster, without a final snapshot"),
+        waits_for: Some("the provider to restore the snapshot or clone the cluster"),
+        after: &[OfLeader(Convert, "create_slots"), All(Convert, "take_snapshot")],
+        finish: Finish::Keep,
+        methods: &[Method::Snapshot],
+        needs: &[],
+        action: Builder::New(action::snapshot::restore),
+        commands: Builder::New(commands::snapshot::restore),
+    },
+    Row {
+        phase: Convert,
+        name: "find_position",
+        each: Leader,
+        at: At::NewLeader,
+        title: "Fence {node}, and find the exact LSN up to which it has the transactions of {old}",
+        undo: None,
+        waits_for: Some("{node} to accept connections"),
+        after: &[OfLeader(Convert, "restore")],
+        finish: Finish::Keep,
+        methods: &[Method::Snapshot],
+        needs: &[Replication],
+        action: Builder::New(action::snapshot::find_position),
+        commands: Builder::New(commands::snapshot::find_position),
+    },
+    Row {
+        phase: Convert,
+        name: "clean_copy",
+        each: Leader,
+        at: At::NewLeader,
+        title: "Remove the inherited prepared transactions, subscriptions, slots and publication from {node}, and set its event triggers aside",
+        undo: None,
+        waits_for: None,
+        after: &[OfLeader(Convert, "find_position")],
+        finish: Finish::Keep,
+        methods: &[Method::Snapshot],
+        needs: &[Replication, Subscriptions, EventTriggers],
+        action: Builder::New(action::snapshot::clean_copy),
+        commands: Builder::New(commands::snapshot::clean_copy),
     },
 ];

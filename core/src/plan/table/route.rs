@@ -90,6 +90,7 @@ pub(super) static ROWS: &[Row] = &[
             OfLeader(Route, "subscribe"),
             All(Upgrade, "start_replica"),
             All(Upgrade, "drop_physical_slot"),
+            OfLeader(Upgrade, "create_replicas"),
         ],
         finish: Finish::TakeBack,
         methods: Method::ALL,

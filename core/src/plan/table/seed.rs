@@ -264,4 +264,21 @@ pub(super) static ROWS: &[Row] = &[
         action: Builder::New(action::init_copy),
         commands: Builder::New(commands::copy::init_copy),
     },
+    Row {
+        phase: Seed,
+        name: "create_parameters",
+        each: Leader,
+        at: At::NewLeader,
+        title: "Create the parameter groups of {node}, and temporary ones",
+        undo: Some(
+            "deletes them; `finish` only removes the operation's tag from the new cluster's resources",
+        ),
+        waits_for: None,
+        after: &[],
+        finish: Finish::TakeBackWhenLeading,
+        methods: &[Method::Snapshot],
+        needs: &[],
+        action: Builder::New(action::snapshot::create_parameters),
+        commands: Builder::New(commands::snapshot::create_parameters),
+    },
 ];

@@ -14,8 +14,8 @@ fn the_documentation_is_the_table() {
          A step starts as soon as all steps under *depends on* are done, so standbys are processed in parallel.\n\
          [`parallel_clones`](fleet-file.md#clusteroptions) decides the order and sources of their seeds.\n\
          `cancel` undoes every started step in reverse order. An empty *undo* means that there is nothing to undo.\n\
-         `finish` undoes only the steps that are needed while both clusters exist. A *move* and a [*copy*](copy.md)\n\
-         skip some steps; a step that depends on a skipped one inherits its dependencies. A [remote node](managed.md) skips\n\
+         `finish` undoes only the steps that are needed while both clusters exist. A *move*, a [*copy*](copy.md)\n\
+         and a [*snapshot*](fleet-file.md#clustersnapshot) skip some steps; a step that depends on a skipped one inherits its dependencies. A [remote node](managed.md) skips\n\
          those that need its *host*, and `check` probes the other needs. `pgleap plan` shows what its steps do instead.\n\n\
          The [runbook](runbook.md#a-step-failed) lists the errors of each step and the checks that detect them in advance.\n",
     );
@@ -38,6 +38,7 @@ fn the_documentation_is_the_table() {
         }
         let each = match row.each {
             Each::Leader => "new primary",
+            Each::LeaderOnRds => "new primary, on RDS",
             Each::UnderPatroni => "the old cluster, if Patroni manages it",
             Each::LeaderToPatroni => "new primary, if Patroni will manage it",
             Each::ReplicaToPatroni => "each new standby, if Patroni will manage it",
@@ -64,6 +65,7 @@ fn the_documentation_is_the_table() {
         };
         let node = match row.each {
             Each::Leader
+            | Each::LeaderOnRds
             | Each::UnderPatroni
             | Each::LeaderToPatroni
             | Each::LeaderByPatroni

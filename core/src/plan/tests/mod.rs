@@ -9,6 +9,7 @@ mod moves;
 mod plans;
 mod remote;
 mod seeds;
+mod snapshot;
 
 use std::collections::BTreeSet;
 
@@ -107,6 +108,9 @@ fn acts_on(kind: &Kind) -> Option<&Node> {
         Kind::TakePort(a) => &a.node,
         Kind::CheckConversion(a) => &a.node,
         Kind::InitCopy(a) | Kind::CopySchema(a) | Kind::CopyRows(a) => &a.node,
+        Kind::ProviderTask(a) => &a.node,
+        Kind::FindPosition(a) => &a.node,
+        Kind::CleanCopy(a) | Kind::ResumeCopy(a) => &a.node,
         Kind::CreatePhysicalSlot(a) => &a.node,
         Kind::DropPhysicalSlot(a) => &a.node,
         Kind::SeedByPatroni(a) => &a.node,

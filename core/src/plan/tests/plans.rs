@@ -206,7 +206,8 @@ fn every_row_generates_steps_and_the_topology_is_complete() {
                 Each::UnderPatroni | Each::LeaderToPatroni | Each::ReplicaToPatroni => 1,
                 Each::LeaderByPatroni | Each::ReplicaByPatroni => 1,
                 Each::New | Each::Old | Each::Retired => 2,
-                Each::BorrowedLeader
+                Each::LeaderOnRds
+                | Each::BorrowedLeader
                 | Each::BorrowedReplica
                 | Each::Replacing
                 | Each::BesideOld

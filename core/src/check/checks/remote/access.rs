@@ -9,7 +9,7 @@ use crate::check::evaluate::parameter_hint;
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-access",
-    methods: &[Method::Copy],
+    methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
     verifies: "The agents support remote nodes and have their client programs, and each remote primary can connect to the other primary and to itself.",
     why: "A subscription connects from the server, not from the agent. A remote subscriber adds tables through a connection to itself.",
@@ -70,6 +70,8 @@ fn run(view: &View<'_>) -> Verdict {
             }
         }
     }
+    // The source of a snapshot connects to itself with two logins.
+    problems.dedup();
     Some(problems)
 }
 

@@ -6,7 +6,7 @@ use super::super::{Check, Method, Need, Problem, Verdict, View, bytes};
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-limits",
-    methods: &[Method::Copy],
+    methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
     verifies: "The operator knows which guarantees are weaker without a host and a superuser.",
     why: "On a remote node, pgleap can use neither files nor system catalogs to protect an operation.",
@@ -21,7 +21,9 @@ enum When {
     ReadReplicas,
     Before16,
     NewHosts,
-    RemoteNew,
+    Copy,
+    RemoteCopy,
+    Snapshot,
 }
 
 /// The subject, what is weaker, and what to do about it.
@@ -64,7 +66,7 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
     ),
     (
         "schema",
-        When::Always,
+        When::Copy,
         "types and tables get new OIDs, tablespaces are not copied, and transaction IDs can go backwards",
         "Restart the clients that cache OIDs at the switchover.",
     ),
@@ -88,9 +90,39 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
     ),
     (
         "copy",
-        When::RemoteNew,
+        When::RemoteCopy,
         "PostgreSQL copies each table in one process, with its indexes in place and without a rate limit; an interrupted table starts again",
         "Choose the load with max_sync_workers_per_subscription on the new instance.",
+    ),
+    (
+        "snapshot",
+        When::Snapshot,
+        "the calls to the provider are tested only against a simulation of its API",
+        "Run \"pgleap rehearse\" first, and look at the new instance before a switchover.",
+    ),
+    (
+        "retained WAL",
+        When::Snapshot,
+        "nothing reads the slots until the provider has taken, restored and upgraded the snapshot, which can take hours",
+        "Make wal_budget and the free storage last that long. The check \"forecast\" shows the present write rate.",
+    ),
+    (
+        "storage",
+        When::Snapshot,
+        "a restored RDS instance loads each block when it is first read, so it is slow until then",
+        "Before a switchover, read the tables and indexes that matter, for example with pg_prewarm.",
+    ),
+    (
+        "unlogged tables",
+        When::Snapshot,
+        "a restore is a crash recovery, so unlogged tables are empty after it",
+        "The check \"unlogged-tables\" says whether a switchover copies them.",
+    ),
+    (
+        "collations",
+        When::Snapshot,
+        "the indexes are inherited, and are not rebuilt if the provider's new version sorts differently",
+        "Before a switchover, look for warnings about collation versions in the new instance's log, and run REINDEX.",
     ),
     (
         "failover",
@@ -123,7 +155,9 @@ fn run(view: &View<'_>) -> Verdict {
         When::Always => true,
         When::ReadReplicas => old.nodes.len() > 1 || new.is_remote() && new.nodes.len() > 1,
         When::Before16 => !PgVersion(old.version).has(Feature::ApplyAsOwner),
-        When::RemoteNew => new.is_remote(),
+        When::Copy => view.cluster.copy.is_some(),
+        When::RemoteCopy => view.cluster.copy.is_some() && new.is_remote(),
+        When::Snapshot => view.cluster.snapshot.is_some(),
         When::NewHosts => !new.is_remote(),
     });
     let notes = limits.map(|&(subject, _, message, hint)| Problem::note(subject, message, hint));

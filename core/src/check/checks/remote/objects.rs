@@ -8,7 +8,7 @@ use super::Primary;
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-objects",
-    methods: &[Method::Copy],
+    methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
     verifies: "The databases have no object whose replication needs a superuser.",
     why: "On a remote node, rows are read and applied with the privileges of pgleap's login and of the tables' owners.",
@@ -21,7 +21,7 @@ fn run(view: &View<'_>) -> Verdict {
     let mut problems = Vec::new();
     for found in &old.remote.obstacles {
         let database = old.server.databases.iter().find(|database| database.name == found.database)?;
-        let (what, hint) = describe(found.kind());
+        let (what, hint) = describe(found.kind(), view.cluster.method());
         let problem = match found.kind() {
             Kind::ExtensionTables
             | Kind::PartitionedReferences
@@ -37,8 +37,16 @@ fn run(view: &View<'_>) -> Verdict {
     Some(problems)
 }
 
-fn describe(kind: Kind) -> (&'static str, &'static str) {
+fn describe(kind: Kind, method: Method) -> (&'static str, &'static str) {
     match kind {
+        Kind::ExtensionTables if method == Method::Snapshot => (
+            "tables of extensions belong to the provider; the snapshot has their rows, but changes are not replicated",
+            "Do not change them during the operation, or change them on both clusters.",
+        ),
+        Kind::UserMappings if method == Method::Snapshot => (
+            "foreign servers have user mappings; the snapshot has them, but their options cannot be compared",
+            "Do not change them during the operation, or change them on both clusters.",
+        ),
         Kind::ProviderRelations => (
             "relations belong to a superuser or to the provider",
             "Give them an ordinary owner, or drop them.",

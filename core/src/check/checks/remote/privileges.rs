@@ -9,7 +9,7 @@ use super::Primary;
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-privileges",
-    methods: &[Method::Copy],
+    methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
     verifies: "pgleap's login on each remote primary has the privileges that an operation needs.",
     why: "The login is not a superuser. A missing privilege would stop the operation midway, or prevent the rollback.",

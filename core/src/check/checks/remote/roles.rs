@@ -7,7 +7,7 @@ use super::Primary;
 
 pub(in crate::check) const CHECK: Check = Check {
     name: "remote-roles",
-    methods: &[Method::Copy],
+    methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
     verifies: "Every login role has a supplied password, no copied role becomes a superuser, and the fence keeps all applications out.",
     why: "A remote server does not reveal passwords, and its fence admits pgleap's logins.",
@@ -73,10 +73,13 @@ fn passwords(view: &View<'_>, old: &Primary<'_>) -> Option<Problem> {
     let roles =
         Vec::from_iter(old.remote.without_password.iter().filter(|role| !present.contains(role)).cloned());
     (!roles.is_empty()).then(|| {
-        let message = format!(
-            "these roles can log in, but would have no password on the new cluster: {}",
-            roles.join(", ")
-        );
+        let what = match view.cluster.method() {
+            Method::Snapshot => {
+                "these roles keep their passwords, but a change during the operation would go unnoticed"
+            }
+            _ => "these roles can log in, but would have no password on the new cluster",
+        };
+        let message = format!("{what}: {}", roles.join(", "));
         Problem::warning(old.subject(), message, hint)
     })
 }

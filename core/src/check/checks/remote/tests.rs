@@ -1,5 +1,7 @@
 //! Findings that depend on the combination of nodes. The scenario `managed::plan` covers those of one server.
 
+mod snapshot;
+
 use jiff::Timestamp;
 use pgleap_proto::agent::outbound_facts::Answer;
 use pgleap_proto::agent::{OutboundFacts, RemoteFacts};
@@ -7,7 +9,7 @@ use pgleap_proto::fleet::finding::Severity::{Error, Warning};
 
 use crate::check::testing::{Case, of_file};
 use crate::check::{NOT_CHECKED, run};
-use crate::fleet::samples::{REMOTE, leaving_remote};
+use crate::fleet::samples::{REMOTE, SNAPSHOT, leaving_remote};
 
 fn old(case: &mut Case) -> &mut RemoteFacts {
     case.old(0).remote.as_mut().unwrap()
@@ -15,7 +17,7 @@ fn old(case: &mut Case) -> &mut RemoteFacts {
 
 #[test]
 fn every_check_that_applies_runs_and_only_the_limits_need_consent() {
-    for case in [of_file(REMOTE), of_file(&leaving_remote())] {
+    for case in [of_file(REMOTE), of_file(&leaving_remote()), of_file(SNAPSHOT)] {
         let mut found = run(&case.cluster, &case.facts, &case.owners, Timestamp::UNIX_EPOCH);
         found.retain(|one| matches!(one.severity(), Error | Warning) || one.check == NOT_CHECKED);
         assert!(matches!(&found[..], [one] if one.check == "remote-limits"), "{found:#?}");

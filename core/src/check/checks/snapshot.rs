@@ -1,0 +1,68 @@
+//! The provider can create the new cluster from a snapshot of the old one.
+
+use pgleap_proto::snapshot::Remark;
+use pgleap_proto::snapshot::remark::Severity;
+
+use super::{Check, Method, Need, Problem, Verdict, View};
+use crate::check::owners::Thing;
+
+pub(super) const CHECK: Check = Check {
+    name: "snapshot",
+    methods: &[Method::Snapshot],
+    needs: &[Need::Agents],
+    verifies: "The provider knows the old cluster, and can create the new one as the fleet file declares it.",
+    why: "The provider restores and upgrades the snapshot while the slots retain WAL. A refusal would come hours after the start.",
+    hint: "Correct [cluster.snapshot], the endpoints, or the credentials of the agent, as each finding says.",
+    run,
+};
+
+fn run(view: &View<'_>) -> Verdict {
+    let host = &view.cluster.new_leader()?.host;
+    view.facts.replies.get(host)?;
+    let subject = format!("host {host}");
+    let Some(facts) = view.snapshot() else {
+        let message = "the agent does not support the method \"snapshot\"";
+        return Some(vec![Problem::error(subject, message, "Update the agent.")]);
+    };
+    if let Some(error) = &facts.error {
+        let detail = Some(error.detail.trim_end_matches('.')).filter(|detail| !detail.is_empty());
+        let message = detail.map_or(error.message.clone(), |detail| format!("{} ({detail})", error.message));
+        return Some(vec![Problem::error(subject, message, hint(&error.hint))]);
+    }
+    let mut problems = Vec::from_iter(facts.remarks.iter().map(problem).chain(claimed(view)));
+    let is_explained = facts.remarks.iter().any(|remark| remark.severity() == Severity::Error);
+    if (facts.source_id.is_empty() || facts.engine_version.is_empty()) && !is_explained {
+        let message = "the provider did not report the old cluster's resource ID and the new version";
+        problems.push(Problem::error(
+            subject,
+            message,
+            "Install one version of pgleap's programs on the host.",
+        ));
+    }
+    Some(problems)
+}
+
+fn hint(given: &str) -> &str {
+    if given.is_empty() { CHECK.hint } else { given }
+}
+
+fn problem(remark: &Remark) -> Problem {
+    let problem = match remark.severity() {
+        Severity::Error => Problem::error,
+        Severity::Warning => Problem::warning,
+        Severity::Note => Problem::note,
+    };
+    problem(&remark.subject, &remark.message, hint(&remark.hint))
+}
+
+/// The provider does not know a target that another operation has yet to create.
+fn claimed(view: &View<'_>) -> Option<Problem> {
+    view.cluster.new.nodes.iter().find_map(|node| {
+        let owner = view.owners.of(&Thing::Server { host: node.address.clone(), port: node.port })?;
+        Some(Problem::error(
+            format!("node {}", node.name),
+            format!("the endpoint is in use: {owner}"),
+            "Choose another target in [cluster.snapshot], and give the new nodes its endpoints.",
+        ))
+    })
+}
