@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed same-hosts versions releases harness
+GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed snapshots same-hosts versions releases harness
 
 help:
 	@echo 'make setup             install what most tests need (Debian 12, as root or with sudo)'
@@ -63,6 +63,9 @@ setup-managed: setup-compiler
 	tests/setup/servers.sh 11 14 15 18
 	tests/setup/provider.sh 11 14 15 18
 
+setup-snapshots: setup-managed
+	tests/setup/moto.sh
+
 setup-browser:
 	tests/setup/packages.sh chromium chromium-driver fonts-dejavu-core
 
@@ -96,7 +99,7 @@ setup-releases: build-tests
 BUILD := $(CARGO) build --workspace --bin pgleap --bin pgleap-agent
 
 build: setup-compiler
-	$(BUILD)
+	$(BUILD) --bin pgleap-aws
 
 build-tests: setup-quick
 	$(CARGO) build --workspace --bins --tests
@@ -142,12 +145,13 @@ test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager
 test-managed: setup-managed
+test-snapshots: setup-snapshots
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint setup-managed setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
+test-all: lint setup-snapshots setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
 	tests/nextest.sh default
 
 simulate: export SEEDS ?= 500
@@ -197,7 +201,7 @@ bench-group: setup-servers
 # PROFILE=dev is quicker, for tests.
 deb rpm: export PROFILE ?= release
 deb rpm: setup-compiler
-	$(CARGO) build --profile $(PROFILE) -p pgleap-agent -p pgleap --bins
+	$(CARGO) build --profile $(PROFILE) -p pgleap-agent -p pgleap-aws -p pgleap --bins
 	packaging/build.sh $@
 
 audit: setup-compiler
@@ -211,5 +215,5 @@ clean:
 
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
-.PHONY: setup-managed setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
+.PHONY: setup-managed setup-snapshots setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
 .PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

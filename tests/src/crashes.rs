@@ -117,6 +117,16 @@ impl CrashInjector {
     pub async fn arm(
         fleet: &Fleet,
         course: CrashScope,
+        choose: impl FnMut(&str) -> Crash,
+    ) -> Result<CrashInjector> {
+        CrashInjector::arm_some(fleet, course, |_| true, choose).await
+    }
+
+    /// Like [`CrashInjector::arm`], only for the steps whose id is selected.
+    pub async fn arm_some(
+        fleet: &Fleet,
+        course: CrashScope,
+        selects: impl Fn(&str) -> bool,
         mut choose: impl FnMut(&str) -> Crash,
     ) -> Result<CrashInjector> {
         let printed = fleet.pgleap_ok(&["plan", &fleet.name, "--json"]).await?;
@@ -126,7 +136,7 @@ impl CrashInjector {
         let only = std::env::var(STEP_FILTER_VARIABLE).unwrap_or_default();
         let mut armed = Vec::new();
         let met = |step: &PlanStep| course.reaches(&step.phase, &step.id) && step.id.contains(&only);
-        for step in plan.steps.into_iter().filter(met) {
+        for step in plan.steps.into_iter().filter(met).filter(|step| selects(&step.id)) {
             let crash = choose(&step.id);
             let failpoint = format!("{}@{}", failpoints[crash.failpoint], step.id.replace('/', ":"));
             match crash.victim {

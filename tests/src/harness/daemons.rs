@@ -158,6 +158,9 @@ impl Fleet {
         let agent = self.agents.get_mut(host).with_context(|| format!("no host {host}"))?;
         command.arg("run").arg("--config").arg(&agent.config);
         command.env("RUST_BACKTRACE", "1").env("PGLEAP_FAILPOINTS", failpoints);
+        if let Some(rds) = &self.rds {
+            rds.serve(&mut command);
+        }
         let address = agent.endpoint();
         let mut process = Process::start(&format!("agent of {host}"), command, log)?;
         eventually(&format!("the agent of {host}"), Duration::from_secs(30), || {

@@ -21,6 +21,7 @@ use super::pooler::PoolerHost;
 use super::ports::Port;
 use super::postgres::Server;
 use super::process::Process;
+use super::rds::{Rds, RdsOptions};
 use super::seed::{Seed, SeedOptions};
 use super::traffic::TrafficOptions;
 
@@ -35,6 +36,8 @@ pub struct FleetOptions {
     pub new_nodes: Vec<String>,
     /// Whether the new nodes are an empty instance of a [managed service](managed), and its read replicas.
     pub is_new_managed: bool,
+    /// The provider that creates the managed new nodes from a snapshot. One agent then serves all nodes.
+    pub rds: Option<RdsOptions>,
     /// For each new node, the old node whose host it uses. Empty if they have their own hosts.
     pub beside: Vec<String>,
     /// Whether those new nodes use their neighbors' socket directories.
@@ -67,6 +70,7 @@ impl Default for FleetOptions {
             new_version: "18".into(),
             new_nodes: vec!["n1".into(), "n2".into()],
             is_new_managed: false,
+            rds: None,
             beside: Vec::new(),
             shares_sockets: false,
             new_patroni: None,
@@ -85,7 +89,8 @@ impl FleetOptions {
     /// Returns the names of all hosts: those of the old nodes, the new nodes, the poolers and the balancer.
     fn hosts(&self) -> impl Iterator<Item = &String> {
         let traffic = self.traffic.iter().flat_map(TrafficOptions::hosts);
-        self.old.nodes.iter().chain(self.new_nodes.iter().skip(self.beside.len())).chain(traffic)
+        let nodes = self.old.nodes.iter().chain(self.new_nodes.iter().skip(self.beside.len()));
+        nodes.take(if self.rds.is_some() { 1 } else { usize::MAX }).chain(traffic)
     }
 }
 
@@ -108,6 +113,7 @@ pub struct Fleet {
     pub poolers: Vec<PoolerHost>,
     /// The balancer of reading clients; `None` by default.
     pub balancer: Option<Balancer>,
+    pub(super) rds: Option<Rds>,
     pub(super) agents: BTreeMap<String, Agent>,
     pub(super) coordinator: Option<Process>,
     coordinator_port: Port,
@@ -160,7 +166,11 @@ impl Fleet {
                 },
             });
         }
-        if options.is_new_managed {
+        let mut rds = None;
+        if options.rds.is_some() {
+            base.install(&["pgleap-aws"])?;
+            rds = Some(Rds::start(&base, &options, &old.nodes, &new).await?);
+        } else if options.is_new_managed {
             managed::create(&base, &new, &options.new_version, &options.old.settings).await?;
         }
         let new_patroni = match options.new_patroni.clone() {
@@ -183,6 +193,7 @@ impl Fleet {
             file: FleetFile::default(),
             poolers: Vec::new(),
             balancer: None,
+            rds,
             agents: BTreeMap::new(),
             coordinator: None,
             coordinator_port: base.port()?,
@@ -211,6 +222,7 @@ impl Fleet {
         }
         fleet.file = fleet.describe(&options)?;
         fleet.describe_managed();
+        fleet.describe_snapshot();
         if options.coordinator {
             fleet.start_coordinator().await?;
             fleet.grow_group(options.coordinators).await?;
@@ -298,6 +310,7 @@ impl Fleet {
         Ok(FleetFile {
             new_settings: Vec::new(),
             copy: Vec::new(),
+            snapshot: Vec::new(),
             role_passwords: None,
             hosts: hosts.map(|(name, agent)| (name.clone(), agent.endpoint())).collect(),
             cluster: self.name.clone(),

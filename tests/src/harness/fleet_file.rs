@@ -127,6 +127,8 @@ pub struct FleetFile {
     pub traffic: Vec<(String, String)>,
     /// Lines of `[cluster.copy]`. With any, the method is `copy`.
     pub copy: Vec<(String, String)>,
+    /// Lines of `[cluster.snapshot]`. With any, the method is `snapshot`.
+    pub snapshot: Vec<(String, String)>,
     /// Lines of `[cluster.guard]`.
     pub guard: Vec<(String, String)>,
 }
@@ -148,6 +150,8 @@ impl FleetFile {
         writeln!(out, "[[cluster]]\nname = {}\n", quoted(&self.cluster))?;
         if !self.copy.is_empty() {
             writeln!(out, "method = \"copy\"")?;
+        } else if !self.snapshot.is_empty() {
+            writeln!(out, "method = \"snapshot\"")?;
         }
         writeln!(
             out,
@@ -157,6 +161,7 @@ impl FleetFile {
         )?;
         match &self.role_passwords {
             Some(file) => writeln!(out, "role_passwords = {}\n", quoted(file))?,
+            None if !self.snapshot.is_empty() => writeln!(out)?,
             None => writeln!(
                 out,
                 "superuser = {}\nreplication = {{ user = {}, passfile = {}, sslmode = \"disable\" }}\n",
@@ -180,8 +185,8 @@ impl FleetFile {
             quoted(&self.new_bin_dir),
         )?;
         // A move to new hosts within one major has no separate seed: the seed is the new node.
-        let upgraded =
-            self.old_version != self.new_version && self.copy.is_empty() && self.role_passwords.is_none();
+        let is_physical = self.copy.is_empty() && self.snapshot.is_empty() && self.role_passwords.is_none();
+        let upgraded = self.old_version != self.new_version && is_physical;
         if upgraded {
             writeln!(out, "old_bin_dir = {}", quoted(&self.seed_bin_dir))?;
         }
@@ -218,6 +223,7 @@ impl FleetFile {
             ("traffic", &self.traffic),
             ("guard", &self.guard),
             ("copy", &self.copy),
+            ("snapshot", &self.snapshot),
         ] {
             if !lines.is_empty() {
                 writeln!(out, "[cluster.{section}]")?;

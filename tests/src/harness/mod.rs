@@ -28,6 +28,7 @@ pub mod pooler;
 pub mod ports;
 pub mod postgres;
 pub mod process;
+pub mod rds;
 pub mod reap;
 pub mod receiver;
 mod saved;

@@ -58,6 +58,7 @@ impl Fleet {
                 .zip(beside)
                 .find(|(new, _)| new.name == node.name)
                 .map_or(&node.name, |(_, host)| host);
+            let host = if self.rds.is_some() { &self.old.primary().name } else { host };
             let health = self.health_port(host).context("an agent without health endpoints")?;
             let (node, address, port) = (node.name.clone(), node.address.clone(), node.port);
             Ok(BalancedServer { node, address, port, health })

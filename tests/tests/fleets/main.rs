@@ -94,6 +94,7 @@ mod shared_poolers;
 mod side_by_side;
 mod slot_on_commit_record;
 mod snapshot;
+mod snapshots;
 mod sources;
 mod sql_layout;
 mod stopped_leader;

@@ -16,11 +16,11 @@ const CONTENTS: &str = "SELECT md5(concat( \
     (SELECT array_agg((station, at, float8send(value)) ORDER BY station, at) FROM shop.measured), \
     (SELECT array_agg(t ORDER BY id) FROM shop.customers t), (SELECT array_agg(t ORDER BY customer) FROM shop.per_customer t), \
     (SELECT array_agg((sequencename, last_value) ORDER BY sequencename) FROM pg_sequences WHERE schemaname = 'shop')))";
-const PRIVILEGES: &str =
+pub(crate) const PRIVILEGES: &str =
     "SELECT array_agg(a::text ORDER BY a::text) FROM pg_database, unnest(datacl) a WHERE datname = 'shop'";
 
 /// The application adds a partition with rows, and a column.
-async fn migrate(scenario: &Scenario, year: u32) -> Result<()> {
+pub(crate) async fn migrate(scenario: &Scenario, year: u32) -> Result<()> {
     let session = connect(&scenario.fleet.pooled("shop").pop().context("no pooler")?).await?;
     let sql = format!(
         "CREATE TABLE measured_{year} PARTITION OF measured FOR VALUES FROM ('{year}-01-01') TO ('{year}-12-01'); \
@@ -45,6 +45,15 @@ async fn there_and_back(scenario: &mut Scenario) -> Result<()> {
     let privileges = scenario.leader(Side::Old).value("shop", PRIVILEGES).await?;
     scenario.load(ledger::Options { rate: 10.0, ..ledger::Options::default() }).await?;
     copy_with_killed_agents(scenario).await?;
+    switch_and_finish(scenario, privileges, async |scenario| scenario.finish().await).await
+}
+
+/// Moves to the new cluster, back, and there again. `privileges` are those before the operation.
+pub(crate) async fn switch_and_finish(
+    scenario: &mut Scenario,
+    privileges: Option<String>,
+    finish: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
+) -> Result<()> {
     let secrets = secrets::Watch::begin(&scenario.fleet).await?;
     if scenario.fleet.new.len() > 1 {
         let readers = scenario.readers().await?;
@@ -71,14 +80,14 @@ async fn there_and_back(scenario: &mut Scenario) -> Result<()> {
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &records).await?;
     scenario.fleet.pgleap_ok(&["validate", &scenario.fleet.name]).await?;
-    scenario.finish().await?;
+    finish(scenario).await?;
     ensure!(scenario.open_sides().await == [Side::New], "the old cluster is open");
     scenario.nothing_is_left(Side::New).await?;
     judge::require_intact(scenario.leader(Side::New)).await?;
     secrets.end(&scenario.fleet).await
 }
 
-async fn run(options: Options, work: impl AsyncFnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
+pub(crate) async fn run(options: Options, work: impl AsyncFnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
     if !Binaries::find()?.has_optional_postgres(&[&options.fleet.old.version]) {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 mod ddl;
 mod fence;
-mod journeys;
+pub(crate) mod journeys;
 mod one_machine;
 mod plan;
 mod roles;

@@ -1,0 +1,6 @@
+//! RDS and Aurora from a snapshot, against a simulation of the provider.
+
+mod import;
+mod journeys;
+mod judge;
+mod refusals;
