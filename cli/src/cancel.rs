@@ -35,7 +35,8 @@ impl Cancel {
         }
         if !self.yes {
             let effect = "Cancelling drops pgleap's replication slots and publications on the old cluster and \
-                          removes the new cluster that pgleap created. The old cluster returns to its original state.";
+                          removes the new cluster that pgleap created, including any instances and snapshots at a \
+                          provider. The old cluster returns to its original state.";
             // The coordinator refuses to remove what cannot be created again.
             out.confirm(&format!("cancel \"{}\"", self.name), effect, false)?;
         }

@@ -22,7 +22,7 @@ pub struct Finish {
     /// On shared hosts: stop the old servers, and restart the new ones on their ports. Clients are disconnected, unless the members have poolers. Also works after a finish
     #[arg(long)]
     take_port: bool,
-    /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds. Also works after a finish
+    /// On shared hosts: stop the old servers, and delete their data directories and those of the seeds. With method "snapshot": delete the old instance and its read replicas, and keep a final snapshot. Also works after a finish
     #[arg(long)]
     remove_old: bool,
     /// Major version to keep; required if writes never moved to the new cluster
@@ -75,7 +75,9 @@ impl Finish {
             } else {
                 ""
             };
-            let stop = if self.remove_old {
+            let stop = if self.remove_old && has_step("retire.remove_instance") {
+                " until THE OLD INSTANCE AND ITS READ REPLICAS ARE DELETED; a final snapshot is kept"
+            } else if self.remove_old {
                 " until its servers are stopped and THEIR DATA IS DELETED"
             } else if has_step("seed.borrow_member") {
                 "; where new nodes replace its members, these are stopped and THEIR DATA IS DELETED"

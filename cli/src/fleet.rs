@@ -30,7 +30,7 @@ enum Command {
     },
     /// Print the active fleet file and whether each agent is reachable
     Show,
-    /// Query Patroni, or PostgreSQL without Patroni, and print the cluster's section of a fleet file for
+    /// Query Patroni, PostgreSQL or the RDS API, and print the cluster's section of a fleet file for
     /// review. Needs no coordinator and changes nothing
     Import(Import),
 }

@@ -1,5 +1,5 @@
-//! `pgleap fleet import`: queries Patroni or PostgreSQL about a cluster and prints the cluster's part of a fleet
-//! file. It needs no coordinator and changes nothing.
+//! `pgleap fleet import`: queries Patroni, PostgreSQL or RDS about a cluster and prints the cluster's part of a
+//! fleet file. It needs no coordinator and changes nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use pgleap_proto::{Code, Diagnostic};
 use serde_json::Value;
 
 use super::output::Out;
-use super::{Failure, Outcome, import_postgres, remote, text_file};
+use super::{Failure, Outcome, import_postgres, import_rds, remote, text_file};
 use pgleap_core::patroni::{Config, ImportedCluster, SameHosts, Sources, discover, toml_with};
 
 /// Environment variable that holds the password of the REST API.
@@ -20,9 +20,11 @@ const PASSWORD: &str = "PGLEAP_PATRONI_PASSWORD";
 pub struct Import {
     /// A Patroni member's configuration file (patroni.yml) or REST API address: http://10.0.0.1:8008,
     /// https://db1:8008, http://[fd00::1]:8008. Without Patroni, a connection string for the primary:
-    /// postgresql://postgres@db1
+    /// postgresql://postgres@db1. For an upgrade from a snapshot, an RDS instance or Aurora cluster:
+    /// rds:IDENTIFIER, or its ARN
     source: String,
-    /// Also write a new cluster of this major version, side by side on the same hosts
+    /// Also write a new cluster of this major version, side by side on the same hosts. For RDS: the new
+    /// instance's version, which is required
     #[arg(long, value_name = "MAJOR", value_parser = super::values::new_major())]
     to: Option<u32>,
     /// With --to and Patroni: borrow a standby instead, which needs no disk space for a copy
@@ -34,6 +36,12 @@ pub struct Import {
     /// Connection string of an empty managed instance, to which the source is copied; neither has an agent
     #[arg(long, value_name = "CONNECTION", conflicts_with_all = ["to", "remote"])]
     target: Option<String>,
+    /// For RDS: the AWS region [default: that of the ARN, or of your AWS configuration]
+    #[arg(long)]
+    region: Option<String>,
+    /// For RDS: the new instance or Aurora cluster [default: SOURCE-MAJOR, or SOURCE-new in the same major version]
+    #[arg(long, value_name = "IDENTIFIER")]
+    new_identifier: Option<String>,
 
     /// CA certificates for verifying the REST API (PEM) [default: ctl.cacert in patroni.yml, or the system
     /// CAs]
@@ -48,7 +56,8 @@ pub struct Import {
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
 
-    /// User name, if the REST API requires one [default: restapi.authentication in patroni.yml]
+    /// User name, if the REST API requires one [default: restapi.authentication in patroni.yml]. For RDS:
+    /// pgleap's database login [default: pgleap]
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 
@@ -65,6 +74,15 @@ fn names_a_file(source: &str) -> bool {
 
 impl Import {
     pub(super) async fn run(self, out: &mut Out) -> Outcome {
+        if let Some(source) = import_rds::Source::parse(&self.source)? {
+            return self.describe_rds(source, out).await;
+        }
+        let for_rds =
+            [("--region", self.region.is_some()), ("--new-identifier", self.new_identifier.is_some())];
+        if let Some((option, _)) = for_rds.iter().find(|(_, is_given)| *is_given) {
+            let error = Diagnostic::unspecified(format!("{option} applies only to RDS and Aurora"));
+            return Err(error.with_hint("Specify the source as rds:IDENTIFIER, or by its ARN.").into());
+        }
         if self.remote || self.target.is_some() {
             return self.describe_remote(out).await;
         }
@@ -108,16 +126,8 @@ impl Import {
                 socket_dir: "/var/run/postgresql".to_owned(),
             },
         };
-        let name = import_postgres::host_name().to_ascii_lowercase();
-        let host = remote::Host {
-            name: &name,
-            agent: &format!("{name}:7432"),
-            bin_dir: &target
-                .installed_programs()
-                .unwrap_or(format!("/usr/lib/postgresql/{}/bin", target.major())),
-            role_passwords: Path::new("/etc/pgleap/role-passwords"),
-        };
-        let text = remote::fleet_file(&source, &target, &host)?;
+        let cluster = remote::copy(&source, &target, Path::new("/etc/pgleap/role-passwords"));
+        let (name, text) = on_this_host(cluster, target.installed_programs(), target.major())?;
         if out.json {
             return Ok(out.value(&serde_json::json!({ "source": source, "fleet_file": text }))?);
         }
@@ -126,6 +136,44 @@ impl Import {
             "note: the agent on {name} must be able to read sslrootcert, passfile and role_passwords; its unit hides /home and /root"
         ));
         out.notice("next: review the output, add the poolers, then run \"pgleap fleet apply FILE\"; see docs/managed.md");
+        Ok(())
+    }
+
+    async fn describe_rds(&self, source: import_rds::Source, out: &mut Out) -> Outcome {
+        let others = [
+            ("--borrow", self.borrow),
+            ("--remote", self.remote),
+            ("--target", self.target.is_some()),
+            ("--cacert", self.cacert.is_some()),
+            ("--cert", self.cert.is_some()),
+            ("--key", self.key.is_some()),
+            ("--password-file", self.password_file.is_some()),
+        ];
+        if let Some((option, _)) = others.iter().find(|(_, is_given)| *is_given) {
+            let error =
+                Diagnostic::unspecified(format!("{option} does not apply to an upgrade from a snapshot"));
+            return Err(error
+                .with_hint("Omit it. For a logical copy, specify a connection string as the source.")
+                .into());
+        }
+        let major = self.to.ok_or_else(|| {
+            Diagnostic::unspecified("an upgrade from a snapshot requires --to")
+                .with_hint("Specify the new major version, which may equal the current one.")
+        })?;
+        let source = source.in_region(self.region.as_deref())?;
+        let instances = source.discover(major, self.new_identifier.as_deref()).await?;
+        let user = self.user.as_deref().unwrap_or("pgleap");
+        let cluster = import_rds::cluster(&instances, user);
+        let snapshot = cluster["snapshot"].clone();
+        let (name, text) = on_this_host(cluster, remote::client_programs(major), major)?;
+        if out.json {
+            return Ok(out.value(&serde_json::json!({ "snapshot": snapshot, "fleet_file": text }))?);
+        }
+        out.line(text.trim_end())?;
+        for note in import_rds::notes(&instances, user, &name) {
+            out.notice(&format!("note: {note}"));
+        }
+        out.notice("next: review the output, add the poolers, then run \"pgleap fleet apply FILE\"; see docs/snapshot.md");
         Ok(())
     }
 
@@ -206,6 +254,15 @@ impl Import {
                 .into()
         })
     }
+}
+
+/// This host's name, and a fleet file in which its agent serves the cluster.
+fn on_this_host(cluster: Value, bin_dir: Option<String>, major: u32) -> Result<(String, String), Diagnostic> {
+    let name = import_postgres::host_name().to_ascii_lowercase();
+    let bin_dir = &bin_dir.unwrap_or(format!("/usr/lib/postgresql/{major}/bin"));
+    let text =
+        remote::fleet_file(cluster, &remote::Host { name: &name, agent: &format!("{name}:7432"), bin_dir })?;
+    Ok((name, text))
 }
 
 /// How `patronictl` connects to the REST API with this file.

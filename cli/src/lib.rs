@@ -26,6 +26,7 @@ mod help;
 mod hold;
 mod import;
 mod import_postgres;
+mod import_rds;
 mod libpq;
 mod local;
 mod maintenance;

@@ -54,7 +54,15 @@ impl Plan {
 
 /// What a phase does. Empty for a phase of a later release.
 fn purpose(phase: &str, plan: &PlanReply) -> &'static str {
+    let is_snapshot = plan.steps.iter().any(|step| step.id.starts_with("convert.restore"));
     match serde_json::from_value(phase.into()) {
+        Ok(Phase::Seed) if is_snapshot => "create the parameter groups",
+        Ok(Phase::Convert) if is_snapshot => "create publications and slots, restore a copy",
+        Ok(Phase::Upgrade) if is_snapshot && plan.old_major == plan.new_major => {
+            "configure and fence the copy, add its replicas"
+        }
+        Ok(Phase::Upgrade) if is_snapshot => "upgrade and fence the copy, add its replicas",
+        Ok(Phase::Retire) if is_snapshot => "delete the old instance (finish --remove-old)",
         Ok(Phase::Check) => "test the restore of the schema",
         Ok(Phase::Seed) if plan.is_copy => "initialize the new primary",
         Ok(Phase::Convert) if plan.is_copy => "create publications and slots, copy the schema and the rows",
@@ -170,5 +178,14 @@ mod tests {
         assert!(retire.contains("1 step ") && retire.contains("--decommission"), "{retire}");
         assert!(warning.contains("step 3") && warning.ends_with("Title on o1"), "{warning}");
         assert!(render_steps(&Out::captured(false), &plan).contains("$ pg_ctl stop"));
+    }
+
+    #[test]
+    fn phases_of_a_snapshot_name_no_work_on_hosts() {
+        let restore = PlanStep { id: "convert.restore".into(), ..PlanStep::default() };
+        let plan = PlanReply { old_major: 15, new_major: 18, steps: vec![restore], ..PlanReply::default() };
+        assert!(purpose("upgrade", &plan).starts_with("upgrade and fence"));
+        assert!(purpose("retire", &plan).contains("--remove-old"));
+        assert!(purpose("upgrade", &PlanReply { new_major: 15, ..plan }).starts_with("configure"));
     }
 }

@@ -72,8 +72,8 @@ impl Rehearse {
             None => None,
         };
         if !yes {
-            let effect = "The rehearsal copies the data to the new hosts. Replication slots retain WAL on the old \
-                          cluster until the rehearsal is undone. No clients are moved.";
+            let effect = "The rehearsal builds the new cluster, with a copy of all data. Replication slots retain WAL \
+                          on the old cluster until the rehearsal is undone. No clients are moved.";
             out.confirm(&format!("rehearse the upgrade of \"{cluster}\""), effect, false)?;
         }
         let request = StartRequest {

@@ -1,5 +1,6 @@
 //! Describes an operation from a server without an agent, for `fleet import` and `local setup`.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use pgleap_common::pg_version::PgVersion;
@@ -7,7 +8,7 @@ use pgleap_common::quote::conninfo_value;
 use pgleap_postgres::libpq::Parameters;
 use pgleap_proto::Diagnostic;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::libpq::Login;
 
@@ -92,17 +93,9 @@ impl Server {
         })
     }
 
-    /// The value of `connection` in the fleet file. It has no password.
-    fn connection(&self) -> String {
-        let parts = [
-            ("host", self.host.as_str()),
-            ("port", &self.port),
-            ("user", &self.user),
-            ("sslmode", &self.sslmode),
-            ("sslrootcert", &self.sslrootcert.to_string_lossy()),
-            ("passfile", &self.passfile.to_string_lossy()),
-        ];
-        parts.map(|(name, value)| format!("{name}={}", conninfo_value(value))).join(" ")
+    fn node(&self) -> Value {
+        let Server { host, port, user, sslmode, sslrootcert, passfile, .. } = self;
+        Connection { host, port, user, sslmode, sslrootcert, passfile }.node()
     }
 
     /// The line of a password file with which the login connects to this host and port.
@@ -119,11 +112,39 @@ impl Server {
 
     /// The first label of the host's name, which providers take from the instance's.
     pub fn cluster_name(&self) -> String {
-        let label = self.host.split('.').next().unwrap_or_default().to_ascii_lowercase();
-        let is_name = label.len() <= 30
-            && label.starts_with(|c: char| c.is_ascii_alphabetic())
-            && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-        if is_name { label } else { "main".to_owned() }
+        cluster_name(self.host.split('.').next().unwrap_or_default())
+    }
+}
+
+pub(crate) fn cluster_name(instance: &str) -> String {
+    let is_name = instance.len() <= 30
+        && instance.starts_with(|c: char| c.is_ascii_alphabetic())
+        && instance.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    if is_name { instance.to_ascii_lowercase() } else { "main".to_owned() }
+}
+
+/// How an agent reaches a remote node. It has no password.
+pub(crate) struct Connection<'a> {
+    pub host: &'a str,
+    pub port: &'a str,
+    pub user: &'a str,
+    pub sslmode: &'a str,
+    pub sslrootcert: &'a Path,
+    pub passfile: &'a Path,
+}
+
+impl Connection<'_> {
+    /// The node's table in the fleet file.
+    pub fn node(&self) -> Value {
+        let parts = [
+            ("host", self.host),
+            ("port", self.port),
+            ("user", self.user),
+            ("sslmode", self.sslmode),
+            ("sslrootcert", &self.sslrootcert.to_string_lossy()),
+            ("passfile", &self.passfile.to_string_lossy()),
+        ];
+        json!({ "connection": parts.map(|(name, value)| format!("{name}={}", conninfo_value(value))).join(" ") })
     }
 }
 
@@ -134,16 +155,24 @@ impl Target {
         }
     }
 
-    /// Where this machine has the programs for it. Those for a remote server may be newer than that.
+    /// Where this machine has the programs for it.
     pub fn installed_programs(&self) -> Option<String> {
-        let (program, newest) = match self {
-            Target::Remote(_) => ("pg_dump", PgVersion::NEWEST_TESTED.0),
-            Target::Own { major, .. } => ("initdb", *major),
-        };
-        (self.major()..=newest)
-            .flat_map(|major| [format!("/usr/lib/postgresql/{major}/bin"), format!("/usr/pgsql-{major}/bin")])
-            .find(|directory| Path::new(directory).join(program).exists())
+        match self {
+            Target::Remote(server) => client_programs(server.major),
+            Target::Own { major, .. } => directory_with("initdb", *major..=*major),
+        }
     }
+}
+
+/// Where this machine has the programs for a remote server. They may be newer than that.
+pub(crate) fn client_programs(major: u32) -> Option<String> {
+    directory_with("pg_dump", major..=PgVersion::NEWEST_TESTED.0)
+}
+
+fn directory_with(program: &str, majors: RangeInclusive<u32>) -> Option<String> {
+    majors
+        .flat_map(|major| [format!("/usr/lib/postgresql/{major}/bin"), format!("/usr/pgsql-{major}/bin")])
+        .find(|directory| Path::new(directory).join(program).exists())
 }
 
 /// The host whose agent serves both clusters.
@@ -151,30 +180,38 @@ pub(crate) struct Host<'a> {
     pub name: &'a str,
     pub agent: &'a str,
     pub bin_dir: &'a str,
-    pub role_passwords: &'a Path,
 }
 
-/// A whole fleet file, except for the poolers.
-pub(crate) fn fleet_file(source: &Server, target: &Target, host: &Host<'_>) -> Result<String, Diagnostic> {
-    let name = source.cluster_name();
-    let mut new = match target {
-        Target::Remote(server) => json!({ "node": [{ "connection": server.connection() }] }),
-        Target::Own { superuser, address, port, data_dir, socket_dir, .. } => json!({
+/// The cluster's table for a logical copy.
+pub(crate) fn copy(source: &Server, target: &Target, role_passwords: &Path) -> Value {
+    let new = match target {
+        Target::Remote(server) => json!({ "version": server.major, "node": [server.node()] }),
+        Target::Own { major, superuser, address, port, data_dir, socket_dir } => json!({
+            "version": major,
             "superuser": superuser,
             "node": [{ "address": address, "port": port, "data_dir": data_dir, "socket_dir": socket_dir }],
         }),
     };
-    let mut old = json!({ "role_passwords": host.role_passwords.to_string_lossy(), "node": [{ "connection": source.connection() }] });
-    for (cluster, suffix, major) in [(&mut old, "old", source.major), (&mut new, "new", target.major())] {
-        cluster["version"] = major.into();
-        cluster["bin_dir"] = host.bin_dir.into();
-        cluster["node"][0]["name"] = format!("{name}-{suffix}").into();
-        cluster["node"][0]["host"] = host.name.into();
+    let role_passwords = role_passwords.to_string_lossy();
+    let old = json!({ "version": source.major, "role_passwords": role_passwords, "node": [source.node()] });
+    json!({ "name": source.cluster_name(), "old": old, "new": new })
+}
+
+/// A whole fleet file, except for the poolers. It names the cluster's nodes, and assigns them to the host.
+pub(crate) fn fleet_file(mut cluster: Value, host: &Host<'_>) -> Result<String, Diagnostic> {
+    let name = cluster["name"].as_str().unwrap_or_default().to_owned();
+    for side in ["old", "new"] {
+        cluster[side]["bin_dir"] = host.bin_dir.into();
+        for (index, node) in cluster[side]["node"].as_array_mut().into_iter().flatten().enumerate() {
+            let replica = if index == 0 { String::new() } else { format!("-{index}") };
+            node["name"] = format!("{name}-{side}{replica}").into();
+            node["host"] = host.name.into();
+        }
     }
     let file = json!({
         "fleet": { "name": name },
         "host": [{ "name": host.name, "agent": host.agent }],
-        "cluster": [{ "name": name, "old": old, "new": new }],
+        "cluster": [cluster],
     });
     let text = toml::to_string(&file).map_err(|error| Diagnostic::unspecified(error.to_string()))?;
     match pgleap_core::fleet::parse_new(&text, "the generated fleet file") {

@@ -10,7 +10,7 @@ use super::files::{LOOPBACK, configured_ports, free_address};
 use super::{Installation, Result, Setup, failed, refusal, user};
 use crate::context::home;
 use crate::output::Out;
-use crate::remote::{Host, Server, Target, fleet_file};
+use crate::remote::{Host, Server, Target, copy, fleet_file};
 use crate::text_file;
 
 const ROLE_PASSWORDS: &str = "role-passwords";
@@ -91,8 +91,8 @@ impl Installation {
             user("postgres")?;
         }
         let role_passwords = &installation.config_dir.join(ROLE_PASSWORDS);
-        let host = Host { name: LOOPBACK, agent: &free_address(7432), bin_dir: &bin_dir, role_passwords };
-        let toml = fleet_file(&source, &target, &host)?;
+        let host = Host { name: LOOPBACK, agent: &free_address(7432), bin_dir: &bin_dir };
+        let toml = fleet_file(copy(&source, &target, role_passwords), &host)?;
         let parsed =
             pgleap_core::fleet::parse_new(&toml, "the fleet file").map_err(failed("describe the servers"))?;
         installation.cluster = source.cluster_name();
