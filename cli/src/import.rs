@@ -80,7 +80,8 @@ impl Import {
         let for_rds =
             [("--region", self.region.is_some()), ("--new-identifier", self.new_identifier.is_some())];
         if let Some((option, _)) = for_rds.iter().find(|(_, is_given)| *is_given) {
-            let error = Diagnostic::unspecified(format!("{option} applies only to RDS and Aurora"));
+            let error =
+                Diagnostic::new(Code::ImportFailed, format!("{option} applies only to RDS and Aurora"));
             return Err(error.with_hint("Specify the source as rds:IDENTIFIER, or by its ARN.").into());
         }
         if self.remote || self.target.is_some() {
@@ -150,14 +151,16 @@ impl Import {
             ("--password-file", self.password_file.is_some()),
         ];
         if let Some((option, _)) = others.iter().find(|(_, is_given)| *is_given) {
-            let error =
-                Diagnostic::unspecified(format!("{option} does not apply to an upgrade from a snapshot"));
+            let error = Diagnostic::new(
+                Code::ImportFailed,
+                format!("{option} does not apply to an upgrade from a snapshot"),
+            );
             return Err(error
                 .with_hint("Omit it. For a logical copy, specify a connection string as the source.")
                 .into());
         }
         let major = self.to.ok_or_else(|| {
-            Diagnostic::unspecified("an upgrade from a snapshot requires --to")
+            Diagnostic::new(Code::ImportFailed, "an upgrade from a snapshot requires --to")
                 .with_hint("Specify the new major version, which may equal the current one.")
         })?;
         let source = source.in_region(self.region.as_deref())?;

@@ -40,7 +40,7 @@ impl Source {
             }
             _ => {
                 let message = format!("\"{text}\" names neither an RDS instance nor an Aurora cluster");
-                return Err(Diagnostic::unspecified(message).with_hint(
+                return Err(Diagnostic::new(Code::ImportFailed, message).with_hint(
                     "Use rds:IDENTIFIER, arn:aws:rds:REGION:ACCOUNT:db:IDENTIFIER or arn:aws:rds:REGION:ACCOUNT:cluster:IDENTIFIER.",
                 ));
             }
@@ -50,9 +50,10 @@ impl Source {
 
     pub fn in_region(self, option: Option<&str>) -> Result<Source, Diagnostic> {
         match (&self.region, option) {
-            (Some(own), Some(option)) if own != option => Err(Diagnostic::unspecified(format!(
-                "--region {option} contradicts the ARN's region \"{own}\""
-            ))
+            (Some(own), Some(option)) if own != option => Err(Diagnostic::new(
+                Code::ImportFailed,
+                format!("--region {option} contradicts the ARN's region \"{own}\""),
+            )
             .with_hint("Omit --region.")),
             (None, Some(option)) => Ok(Source { region: Some(option.to_owned()), ..self }),
             _ => Ok(self),
@@ -76,7 +77,8 @@ impl Source {
         if self.is_cluster && (found.service() != Service::Aurora || found.source != self.identifier) {
             let message =
                 format!("\"{}\" is the identifier of an instance outside that cluster", self.identifier);
-            return Err(Diagnostic::unspecified(message).with_hint("Specify one of the cluster's instances."));
+            return Err(Diagnostic::new(Code::ImportFailed, message)
+                .with_hint("Specify one of the cluster's instances."));
         }
         Ok(())
     }
@@ -88,14 +90,13 @@ async fn discover(instances: Instances) -> Result<Instances, Diagnostic> {
         instances: Some(instances),
         ..ProviderRequest::default()
     };
-    match provider::call(&request).await?.outcome {
+    // The provider's codes explain failed steps.
+    let failed = |error: Diagnostic| error.with_code(Code::ImportFailed);
+    match provider::call(&request).await.map_err(failed)?.outcome {
         Some(Outcome::Discovered(instances)) => Ok(instances),
-        Some(Outcome::Failed(error)) => Err(error),
-        _ => Err(Diagnostic::new(
-            Code::ProviderUnavailable,
-            format!("{} described no instance", provider::PROGRAM),
-        )
-        .with_hint("Install the same version of the packages pgleap and pgleap-agent.")),
+        Some(Outcome::Failed(error)) => Err(failed(error)),
+        _ => Err(Diagnostic::new(Code::ImportFailed, format!("{} described no instance", provider::PROGRAM))
+            .with_hint("Install the same version of the packages pgleap and pgleap-agent.")),
     }
 }
 
@@ -105,7 +106,7 @@ fn identifier(name: &str, longest: usize) -> Result<String, Diagnostic> {
         && name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.split('-').all(|word| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric()));
     is_valid.then(|| name.to_ascii_lowercase()).ok_or_else(|| {
-        Diagnostic::unspecified(format!("invalid identifier \"{name}\"")).with_detail(format!(
+        Diagnostic::new(Code::ImportFailed, format!("invalid identifier \"{name}\"")).with_detail(format!(
             "It must begin with a letter, and consist of at most {longest} letters, digits and single hyphens between them."
         ))
     })
@@ -113,14 +114,16 @@ fn identifier(name: &str, longest: usize) -> Result<String, Diagnostic> {
 
 fn check_versions(Instances { source, old_major, new_major, .. }: &Instances) -> Result<(), Diagnostic> {
     if new_major < old_major {
-        return Err(Diagnostic::unspecified(format!(
-            "--to must not be older than version {old_major} of \"{source}\""
-        )));
+        return Err(Diagnostic::new(
+            Code::ImportFailed,
+            format!("--to must not be older than version {old_major} of \"{source}\""),
+        ));
     }
     if new_major > old_major && *new_major < OLDEST_UPGRADE_TARGET {
-        return Err(Diagnostic::unspecified(format!(
-            "an upgrade from a snapshot requires --to {OLDEST_UPGRADE_TARGET} or later"
-        ))
+        return Err(Diagnostic::new(
+            Code::ImportFailed,
+            format!("an upgrade from a snapshot requires --to {OLDEST_UPGRADE_TARGET} or later"),
+        )
         .with_hint("Choose a newer version, or a logical copy; see docs/managed.md."));
     }
     Ok(())
@@ -141,7 +144,7 @@ fn choose_target(old: &Instances, chosen: Option<String>) -> Result<String, Diag
     } else {
         return Ok(target);
     };
-    Err(Diagnostic::unspecified(format!("the new identifier \"{target}\" {fault}"))
+    Err(Diagnostic::new(Code::ImportFailed, format!("the new identifier \"{target}\" {fault}"))
         .with_hint("Choose another one with --new-identifier."))
 }
 
@@ -308,7 +311,7 @@ mod tests {
         ] {
             let cli = Cli::parse_from(["pgleap", "fleet", "import"].into_iter().chain(arguments.split(' ')));
             let outcome = crate::run(cli.command, &cli.connection, "1.0", &mut Out::captured(false)).await;
-            let is_named = matches!(&outcome, Err(Failure::Refused(error)) if error.message.contains(option));
+            let is_named = matches!(&outcome, Err(Failure::Refused(error)) if error.message.contains(option) && error.is(Code::ImportFailed));
             assert!(is_named, "{arguments}: {outcome:?}");
         }
     }
