@@ -38,8 +38,9 @@ pub fn seconds_left(operation: &OperationStatus) -> Option<f64> {
 
 /// Reads the events, because the records of steps change when the steps are undone.
 fn phase_times(operation: &Operation) -> Option<Vec<PhaseTime>> {
+    let before_switchover = operation.plan.steps.iter().filter(|step| step.finish.ends().is_none());
     let phase_of: BTreeMap<&str, Phase> =
-        operation.plan.steps.iter().map(|step| (step.id.as_str(), step.phase)).collect();
+        before_switchover.map(|step| (step.id.as_str(), step.phase)).collect();
     let mut open: BTreeSet<&str> = phase_of.keys().copied().collect();
     let mut times: BTreeMap<Phase, (Timestamp, Timestamp)> = BTreeMap::new();
     for event in operation.events.iter().take_while(|event| event.kind != "undoing") {
@@ -61,6 +62,7 @@ fn phase_times(operation: &Operation) -> Option<Vec<PhaseTime>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pgleap_core::plan::{Finish, PlannedStep};
     use pgleap_core::state::samples::{done, end_step, envelope, plan, start_step, step};
     use pgleap_core::state::{Command, Position, Verb};
 
@@ -73,7 +75,9 @@ mod tests {
 
     #[test]
     fn only_an_operation_that_became_ready_gives_an_estimate() {
-        let steps = || vec![step("seed.a", "h1", "h1:1", &[]), step("seed.b", "h1", "h1:1", &["seed.a"])];
+        let retire = || PlannedStep { finish: Finish::RemoveOld, ..step("retire.c", "h1", "h1:1", &[]) };
+        let steps =
+            || vec![step("seed.a", "h1", "h1:1", &[]), step("seed.b", "h1", "h1:1", &["seed.a"]), retire()];
         let begin =
             |id: &str| Command::StartOperation { id: id.into(), plan: plan("c", steps()), generation: 0 };
         let mut state = State::default();
