@@ -113,7 +113,7 @@ pub struct Fleet {
     pub poolers: Vec<PoolerHost>,
     /// The balancer of reading clients; `None` by default.
     pub balancer: Option<Balancer>,
-    pub(super) rds: Option<Rds>,
+    pub(super) rds: Option<Arc<Rds>>,
     pub(super) agents: BTreeMap<String, Agent>,
     pub(super) coordinator: Option<Process>,
     coordinator_port: Port,
@@ -169,7 +169,7 @@ impl Fleet {
         let mut rds = None;
         if options.rds.is_some() {
             base.install(&["pgleap-aws"])?;
-            rds = Some(Rds::start(&base, &options, &old.nodes, &new).await?);
+            rds = Some(Arc::new(Rds::start(&base, &options, &old.nodes, &new).await?));
         } else if options.is_new_managed {
             managed::create(&base, &new, &options.new_version, &options.old.settings).await?;
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -244,7 +245,7 @@ fn confine(command: &mut Command, port: &Port) {
 
 impl Fleet {
     /// Returns the simulation that has this fleet's servers.
-    pub fn rds(&self) -> Result<&Rds> {
+    pub fn rds(&self) -> Result<&Arc<Rds>> {
         self.rds.as_ref().context("the fleet has no simulation of RDS")
     }
 

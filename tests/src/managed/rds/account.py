@@ -27,7 +27,8 @@ class Resource:
     # A modification has begun, although the state may not show it yet.
     is_busy: bool = False
     pending: Members = field(default_factory=dict)
-    unique: str = field(default_factory=lambda: uuid.uuid4().hex[:26].upper())
+    # moto gives all instances the same one.
+    resource_id: str = field(default_factory=lambda: f"db-{uuid.uuid4().hex[:26].upper()}")
     # The parameter groups with which an instance was started, and their values.
     applied: list[tuple[str, Settings]] = field(default_factory=list)
     logs: dict[str, str] = field(default_factory=dict)
@@ -151,7 +152,7 @@ class Account:
     def complete_instance(self, instance: Members) -> Members:
         name = instance["DBInstanceIdentifier"]
         resource = self.instances[name]
-        instance |= {"DBInstanceStatus": resource.state, "DbiResourceId": f"db-{resource.unique}"}
+        instance |= {"DBInstanceStatus": resource.state, "DbiResourceId": resource.resource_id}
         instance["PendingModifiedValues"] = resource.pending
         instance["DBParameterGroups"][0]["ParameterApplyStatus"] = self._apply_status(name, -1)
         if source := instance.get("ReadReplicaSourceDBInstanceIdentifier"):
@@ -181,8 +182,6 @@ class Account:
 
     def complete_snapshot(self, snapshot: Members) -> Members:
         state = self.snapshots[snapshot["DBSnapshotIdentifier"]].state
-        source = self.instances.get(snapshot["DBInstanceIdentifier"])
-        snapshot |= {"DbiResourceId": f"db-{source.unique}"} if source else {}
         return snapshot | {"Status": state, "PercentProgress": 40 if state == "creating" else 100}
 
     def instance(self, name: str) -> Members:

@@ -87,13 +87,18 @@ def _copy(account: Account, instance: str, volume: str) -> None:
         account.servers[instance].copy(account.directory / volume, account.config["keeps_slots"])
 
 
+def _add_snapshot(account: Account, source: str, name: str, tags: list[Members], work: Callable[[], None]) -> None:
+    account.store.call("CreateDBSnapshot", DBInstanceIdentifier=source, DBSnapshotIdentifier=name, Tags=tags)
+    account.store.backend.database_snapshots[name].dbi_resource_id = account.instances[source].resource_id
+    account.begin([account.snapshots[name]], "creating", work)
+
+
 def create_snapshot(account: Account, request: Members) -> Members:
     source, name = request["DBInstanceIdentifier"], request["DBSnapshotIdentifier"]
     if name not in account.store.backend.database_snapshots:
         _idle_instance(account, source)
-    account.store.call("CreateDBSnapshot", **request)
+    _add_snapshot(account, source, name, request.get("Tags", []), lambda: _copy(account, source, f"snapshot-{name}"))
     account.begin([account.instances[source]], "backing-up", lambda: None)
-    account.begin([account.snapshots[name]], "creating", lambda: _copy(account, source, f"snapshot-{name}"))
     return {"DBSnapshot": account.snapshot(name)}
 
 
@@ -296,8 +301,7 @@ def delete_instance(account: Account, request: Members) -> Members:
             raise Refusal("InvalidParameterCombination", "Cannot delete the last instance of a protected cluster.")
     elif final := _check_deletion(instance, request, backend.database_snapshots, "DBSnapshotAlreadyExists"):
         require(not primary, "a replica has no final snapshot")
-        account.store.call("CreateDBSnapshot", DBInstanceIdentifier=name, DBSnapshotIdentifier=final)
-        account.begin([account.snapshots[final]], "creating", lambda: None)
+        _add_snapshot(account, name, final, [], lambda: None)
     require(not cluster or "FinalDBSnapshotIdentifier" not in request, "an instance of a cluster has no final snapshot")
 
     def work() -> None:

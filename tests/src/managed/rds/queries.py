@@ -76,6 +76,14 @@ def delete_group(is_cluster: bool, account: Account, request: Members) -> Member
     return forward("DeleteDBClusterParameterGroup" if is_cluster else "DeleteDBParameterGroup", account, request)
 
 
+def describe_cluster_snapshots(account: Account, request: Members) -> Members:
+    reply = forward("DescribeDBClusterSnapshots", account, request)
+    for snapshot in reply["DBClusterSnapshots"]:
+        cluster = account.store.backend.cluster_snapshots[snapshot["DBClusterSnapshotIdentifier"]].cluster
+        snapshot["DbClusterResourceId"] = cluster.db_cluster_resource_id
+    return reply
+
+
 def describe_events(account: Account, request: Members) -> Members:
     require("SourceType" in request or "SourceIdentifier" not in request, "an identifier without a type")
 
@@ -113,7 +121,6 @@ def download_log(account: Account, request: Members) -> Members:
 
 FORWARDED = (
     "AddTagsToResource",
-    "DescribeDBClusterSnapshots",
     "DescribeDBSubnetGroups",
     "ListTagsForResource",
     "RemoveTagsFromResource",
@@ -128,6 +135,7 @@ ACTIONS: dict[str, Action] = {action: partial(forward, action) for action in FOR
     },
     "DescribeEngineDefaultParameters": partial(describe_defaults, False),
     "DescribeEngineDefaultClusterParameters": partial(describe_defaults, True),
+    "DescribeDBClusterSnapshots": describe_cluster_snapshots,
     "DescribeEvents": describe_events,
     "DescribeDBLogFiles": describe_logs,
     "DownloadDBLogFilePortion": download_log,

@@ -95,7 +95,8 @@ async fn upgrade_with_crashes(scenario: &mut Scenario, first: usize) -> Result<(
     scenario.start().await?;
     for (state, year, next) in [("creating", 2029, &["upgrading"][..]), ("upgrading", 2030, &[])] {
         let is_shown = |status: &OperationStatus| {
-            serde_json::to_string(&status.steps).is_ok_and(|steps| steps.contains(&format!("is {state}")))
+            let mut shown = status.steps.iter().filter_map(|step| step.progress.as_ref());
+            shown.any(|progress| progress.message.contains(&format!("is in state \"{state}\"")))
         };
         crash_until(scenario, &mut injector, is_shown).await?;
         crash_when_held(scenario).await?;
@@ -192,10 +193,9 @@ async fn other_instance_class_without_lsn_function_and_cancel_leaves_nothing() -
         let mut injector = arm(scenario, CrashScope::Cancel, 0).await?;
         scenario.fleet.rds()?.order(Order::Holds(&["deleting"]))?;
         scenario.fleet.pgleap_ok(&["cancel", &scenario.fleet.name, "--yes"]).await?;
-        let is_shown = |status: &OperationStatus| {
-            serde_json::to_string(&status.steps).is_ok_and(|steps| steps.contains("is deleting"))
-        };
-        crash_until(scenario, &mut injector, is_shown).await?;
+        let rds = scenario.fleet.rds()?.clone();
+        crash_until(scenario, &mut injector, |_| !rds.account().is_ok_and(|account| account.held.is_empty()))
+            .await?;
         crash_when_held(scenario).await?;
         scenario.fleet.rds()?.order(Order::Holds(&[]))?;
         crash_until(scenario, &mut injector, |status| status.state == "cancelled").await?;
