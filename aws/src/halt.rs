@@ -105,7 +105,8 @@ pub enum CallError {
 impl<E: ProvideErrorMetadata + Error + 'static> From<SdkError<E>> for CallError {
     fn from(error: SdkError<E>) -> CallError {
         match &error {
-            SdkError::ServiceError(reply) => {
+            // Otherwise the reply was damaged on its way.
+            SdkError::ServiceError(reply) if !reply.raw().status().is_success() => {
                 let status = reply.raw().status().as_u16();
                 let code = error.code().map_or_else(|| format!("HTTP {status}"), str::to_owned);
                 let message = error.message().map_or_else(|| causes(&error), str::to_owned);

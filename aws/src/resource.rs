@@ -88,8 +88,9 @@ impl Resource {
         format!("{self} is in state \"{}\"", self.status)
     }
 
-    pub fn wait<T>(&self) -> Result<T> {
-        Err(Halt::Waiting { message: self.progress(), percent: self.percent })
+    pub fn wait(&self) -> Result {
+        let percent = self.percent.filter(|_| self.state() == State::Busy);
+        Err(Halt::Waiting { message: self.progress(), percent })
     }
 
     /// Waits for a busy resource, and fails for one that will not become usable.

@@ -45,8 +45,10 @@ pub async fn check(run: &mut Run<'_>) -> Result<SnapshotFacts> {
     let targets = run.api.upgrade_targets(run.engine(), &head.version).await?;
     let chosen = version::choose(&head.version, &targets, new_major, choices.engine_version.as_deref());
     if let Some(version) = &chosen {
-        remarks.extend(classes(run, &source, primary, &models, version).await?);
-        remarks.extend(groups(run, &source).await?);
+        // The agent waits less than a minute, and the parameters alone take dozens of pages.
+        let (classes, groups) =
+            tokio::try_join!(classes(run, &source, primary, &models, version), groups(run, &source))?;
+        remarks.extend(classes.into_iter().chain(groups));
         remarks.push(subject.summary(version));
     } else {
         let wanted = choices.engine_version.clone().unwrap_or_else(|| new_major.to_string());
@@ -94,14 +96,21 @@ async fn classes(
     needed.extend(models.iter().chain([primary]).map(|model| (class(model), new)));
     let mut remarks = Vec::new();
     for (class, version) in needed {
-        if !run.api.is_orderable(run.engine(), version, &class).await? {
-            remarks.push(error(
-                format!("instance class {class}"),
-                format!("AWS does not offer it for version {version} in region {}", run.api.region),
-                "Set \"instance_class\" to one that both versions have. If AWS has withdrawn the old minor \
-                 version, update the source first.",
-            ));
+        if run.api.is_orderable(run.engine(), version, &class).await? {
+            continue;
         }
+        let subject = format!("instance class {class}");
+        let message = format!("AWS does not offer it for version {version} in region {}", run.api.region);
+        // AWS lists nothing for a deprecated minor version, and restores its snapshots with a later one.
+        remarks.push(if version == source.head.version && primary.db_instance_class() == Some(&class) {
+            warning(
+                subject,
+                message,
+                "The restore may fail. Update the source's minor version, or set \"instance_class\".",
+            )
+        } else {
+            error(subject, message, "Set \"instance_class\" to one that both versions have.")
+        });
     }
     Ok(remarks)
 }

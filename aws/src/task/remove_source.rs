@@ -34,13 +34,11 @@ pub async fn remove(run: &mut Run<'_>) -> Result {
     // In other states, AWS deletes only without a final snapshot.
     head.usable()?;
 
+    // Aurora would promote a reader if the writer went first.
     let dependents = source.dependents();
-    if let Some(instance) = dependents.iter().find(|instance| instance.state() != State::Deleting) {
-        let call =
-            run.rds.delete_db_instance().db_instance_identifier(&instance.name).skip_final_snapshot(true);
-        return run.remove(&format!("delete {instance}"), call.send()).await;
-    }
-    dependents.first().map_or(Ok(()), Resource::wait)?;
+    let (replicas, writer) = dependents.split_at(source.replicas.len());
+    delete_instances(run, replicas).await?;
+    delete_instances(run, writer).await?;
     let name = &run.names.final_snapshot;
     let what = format!("delete {head} and keep {}", kind.named(name));
     if source.cluster.is_some() {
@@ -52,6 +50,14 @@ pub async fn remove(run: &mut Run<'_>) -> Result {
         run.remove(&what, call.final_db_snapshot_identifier(name).delete_automated_backups(false).send())
             .await
     }
+}
+
+async fn delete_instances(run: &mut Run<'_>, instances: &[Resource]) -> Result {
+    let Some(instance) = instances.iter().find(|instance| instance.state() != State::Deleting) else {
+        return instances.first().map_or(Ok(()), Resource::wait);
+    };
+    let call = run.rds.delete_db_instance().db_instance_identifier(&instance.name).skip_final_snapshot(true);
+    run.remove(&format!("delete {instance}"), call.send()).await
 }
 
 /// The source's identifier is free, or has passed to another resource.
