@@ -295,7 +295,8 @@ def delete_instance(account: Account, request: Members) -> Members:
     require(not instance["ReadReplicaDBInstanceIdentifiers"], f"the replicas of {name} would be promoted")
     primary = instance.get("ReadReplicaSourceDBInstanceIdentifier")
     if cluster := instance.get("DBClusterIdentifier") and account.cluster(instance["DBClusterIdentifier"]):
-        primary, is_last = _writer(cluster), len(cluster["DBClusterMembers"]) == 1
+        members = [account.instances[member["DBInstanceIdentifier"]] for member in cluster["DBClusterMembers"]]
+        primary, is_last = _writer(cluster), sum(member.state != "deleting" for member in members) == 1
         require(primary != name or is_last, "a reader would be promoted")
         if is_last and cluster["DeletionProtection"]:
             raise Refusal("InvalidParameterCombination", "Cannot delete the last instance of a protected cluster.")
@@ -308,9 +309,9 @@ def delete_instance(account: Account, request: Members) -> Members:
         if server := account.servers.get(name):
             with account.unlocked():
                 server.remove()
-                if primary not in (None, name):
-                    account.servers[primary].sql(f"SELECT pg_drop_replication_slot('rds_{server.name}')")
             del account.servers[name]
+            if primary in account.servers and account.instances[primary].state != "deleting":
+                account.servers[primary].sql(f"SELECT pg_drop_replication_slot('rds_{server.name}')")
         account.store.call("DeleteDBInstance", DBInstanceIdentifier=name, SkipFinalSnapshot=True)
         del account.instances[name]
 

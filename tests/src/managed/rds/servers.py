@@ -72,9 +72,6 @@ class Server:
     def _databases(self) -> list[str]:
         return self.sql("SELECT datname FROM pg_database WHERE datallowconn").splitlines()
 
-    def is_running(self) -> bool:
-        return (self.data_dir / "postmaster.pid").exists()
-
     def _configure(self, parameters: Settings) -> None:
         libraries = [str(self.major.library), parameters.get("shared_preload_libraries", "")]
         settings = (
@@ -102,7 +99,7 @@ class Server:
         )
 
     def stop(self) -> None:
-        if self.is_running():
+        if (self.data_dir / "postmaster.pid").exists():
             run(self.major.bin_dir / "pg_ctl", "stop", "-s", "-m", "fast", "-D", self.data_dir)
 
     def remove(self) -> None:
