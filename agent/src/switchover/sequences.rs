@@ -9,7 +9,7 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{NO_VIEWS, ident};
-use pgleap_proto::traffic::{SchemaChange, SequencePositions, SequenceState};
+use pgleap_proto::traffic::{Cluster, SchemaChange, SequencePositions, SequenceState};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::{Error, Statement};
 
@@ -37,8 +37,9 @@ fn qualified_name(sequence: &SequenceState) -> String {
 }
 
 /// Lists all permanent sequences, without their positions. Leaves out those of the system and of pgleap, and
-/// includes those of extensions other than a provider's.
-async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)>> {
+/// includes those of extensions other than a provider's. With a remote node, a superuser's extension keeps its own
+/// sequences like its tables, unless a user's column needs them.
+async fn list(database: &Database, cluster: &Cluster) -> Result<Vec<(u32, SequenceState)>> {
     let sql = concat!(
         "SELECT c.oid, n.nspname::text, c.relname::text, s.seqincrement, s.seqmin, s.seqmax, s.seqstart, \
         s.seqcycle, \
@@ -49,9 +50,14 @@ async fn list(database: &Database, tag: &str) -> Result<Vec<(u32, SequenceState)
                  JOIN pg_depend ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
                  WHERE classid = 'pg_class'::regclass AND ",
         pgleap_postgres::is_providers_extension!(),
-        ") ORDER BY c.oid"
+        ") AND NOT ($2 AND c.relowner IN (SELECT oid FROM pg_roles WHERE rolsuper) \
+           AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e')) \
+           AND NOT EXISTS (SELECT FROM pg_depend JOIN pg_attrdef a ON (a.tableoid, a.oid) = (classid, objid) \
+             JOIN pg_class t ON t.oid = adrelid \
+             WHERE (refclassid, refobjid) = (c.tableoid, c.oid) AND t.relowner <> c.relowner)) \
+         ORDER BY c.oid"
     );
-    let rows = database.session.query(sql, &[&tag]).await;
+    let rows = database.session.query(sql, &[&cluster.tag, &cluster.has_remote()]).await;
     let rows = rows.with_context(|| {
         format!("could not list the sequences in database \"{}\"", database.facts.database)
     })?;
@@ -115,7 +121,7 @@ impl Reader {
             format!("could not prepare a session in database \"{}\"", database.facts.database)
         })?;
         let versions = versions(database).await?;
-        let sequences = list(database, &view.cluster.tag).await?;
+        let sequences = list(database, &view.cluster).await?;
         let context =
             || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
         let function = if PgVersion(view.node().major).has(Feature::SequenceData) {
