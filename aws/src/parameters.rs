@@ -12,7 +12,6 @@ const LIBRARIES: &str = "shared_preload_libraries";
 const CRON: &str = "pg_cron";
 const PARTMAN: &str = "pg_partman_bgw";
 const LAUNCH_JOBS: &str = "cron.launch_active_jobs";
-const MAX_JOBS: &str = "cron.max_running_jobs";
 const WORKERS: &str = "max_logical_replication_workers";
 
 /// A parameter cannot be set to an empty value. RDS preloads this library by default.
@@ -86,9 +85,12 @@ pub fn plan(
     }
     let has_cron = source.iter().filter_map(|level| level.value(LIBRARIES)).any(|list| preloads(list, CRON))
         || chosen.get(LIBRARIES).is_some_and(|list| preloads(list, CRON));
-    let cron = has_cron.then(|| if is_known(LAUNCH_JOBS) { LAUNCH_JOBS } else { MAX_JOBS });
+    // The pg_cron of an old minor version ignores this parameter. It takes cron.max_running_jobs = 0 for 1.
+    let pauses_cron = has_cron && purpose == Purpose::Final && is_known(LAUNCH_JOBS);
+    let unloaded: &[&str] = if pauses_cron { &[PARTMAN] } else { &[PARTMAN, CRON] };
     let workers = (purpose == Purpose::Temporary).then_some(WORKERS);
-    if let Some(name) = cron.into_iter().chain(workers).find(|name| !is_known(name)) {
+    if let Some(name) = has_cron.then_some(LIBRARIES).into_iter().chain(workers).find(|name| !is_known(name))
+    {
         let message = format!("cannot keep the copy's background workers off: {name} is not modifiable");
         return Err(Diagnostic::new(Code::ProviderRefused, message).with_hint("Use method \"copy\"."));
     }
@@ -107,11 +109,9 @@ pub fn plan(
 
         let mut guards = Vec::new();
         guards.extend(workers.map(|name| (name, "0".to_owned())));
-        guards.extend(
-            cron.map(|name| (name, if name == MAX_JOBS { "0" } else { family.off(name) }.to_owned())),
-        );
-        let libraries = values.get(LIBRARIES).filter(|list| preloads(list, PARTMAN));
-        guards.extend(libraries.map(|list| (LIBRARIES, without(list, PARTMAN))));
+        guards.extend(pauses_cron.then(|| (LAUNCH_JOBS, family.off(LAUNCH_JOBS).to_owned())));
+        let libraries = values.get(LIBRARIES).filter(|list| unloaded.iter().any(|name| preloads(list, name)));
+        guards.extend(libraries.map(|list| (LIBRARIES, without(list, unloaded))));
         for (name, value) in guards.into_iter().filter(|(name, _)| family.accepts(name)) {
             if purpose == Purpose::Final && chosen.get(name).is_some_and(|chosen| *chosen != value) {
                 plan.overridden.insert(name.to_owned());
@@ -133,8 +133,8 @@ fn preloads(list: &str, library: &str) -> bool {
     libraries(list).any(|name| name == library)
 }
 
-fn without(list: &str, library: &str) -> String {
-    let rest: Vec<_> = libraries(list).filter(|name| *name != library).collect();
+fn without(list: &str, unloaded: &[&str]) -> String {
+    let rest: Vec<_> = libraries(list).filter(|name| !unloaded.contains(name)).collect();
     if rest.is_empty() { DEFAULT_LIBRARY.to_owned() } else { rest.join(",") }
 }
 
@@ -171,10 +171,11 @@ mod tests {
     #[test]
     fn choices_cannot_start_workers_on_the_copy() {
         let source = [modified(&[(LIBRARIES, "pg_cron, pg_partman_bgw")])];
-        let family = [family(&[LIBRARIES, LAUNCH_JOBS, MAX_JOBS, WORKERS])];
+        let family = [family(&[LIBRARIES, LAUNCH_JOBS, WORKERS])];
         let chosen = values(&[(WORKERS, "8"), (LAUNCH_JOBS, "on"), ("only_in_the_new_version", "1")]);
         let temporary = plan(&source, &family, &chosen, Purpose::Temporary).unwrap();
-        assert_eq!(temporary.values, [values(&[(LIBRARIES, CRON), (LAUNCH_JOBS, "off"), (WORKERS, "0")])]);
+        let expected = [(LIBRARIES, DEFAULT_LIBRARY), (LAUNCH_JOBS, "on"), (WORKERS, "0")];
+        assert_eq!(temporary.values, [values(&expected)]);
         let new = plan(&source, &family, &values(&[(LAUNCH_JOBS, "on")]), Purpose::Final).unwrap();
         assert_eq!(new.values, [values(&[(LIBRARIES, CRON), (LAUNCH_JOBS, "on")])]);
         assert_eq!(Vec::from_iter(new.overridden), [LAUNCH_JOBS]);
@@ -182,14 +183,16 @@ mod tests {
 
     #[test]
     fn a_guard_is_set_on_every_level_that_has_it_and_on_at_least_one() {
-        let source = [modified(&[(LIBRARIES, CRON)]), modified(&[(MAX_JOBS, "5")])];
-        let both = [family(&[LIBRARIES, MAX_JOBS, WORKERS]), family(&[MAX_JOBS])];
+        let source = [modified(&[(LIBRARIES, "pg_cron,pgaudit")]), modified(&[(WORKERS, "5")])];
+        let both = [family(&[LIBRARIES, WORKERS]), family(&[WORKERS])];
         let temporary = plan(&source, &both, &Values::new(), Purpose::Temporary).unwrap();
-        assert_eq!(temporary.values[0], values(&[(LIBRARIES, CRON), (MAX_JOBS, "0"), (WORKERS, "0")]));
-        assert_eq!(temporary.values[1], values(&[(MAX_JOBS, "0")]));
-        for names in [[LIBRARIES, WORKERS], [LIBRARIES, MAX_JOBS]] {
+        assert_eq!(
+            temporary.values,
+            [values(&[(LIBRARIES, "pgaudit"), (WORKERS, "0")]), values(&[(WORKERS, "0")])]
+        );
+        for name in [LIBRARIES, WORKERS] {
             assert!(
-                plan(&source, &[family(&names), family(&[])], &Values::new(), Purpose::Temporary).is_err()
+                plan(&source, &[family(&[name]), family(&[])], &Values::new(), Purpose::Temporary).is_err()
             );
         }
     }

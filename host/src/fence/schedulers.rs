@@ -86,12 +86,11 @@ fn active_scheduler(libraries: &str, launch: Option<&str>, dbname: Option<&str>)
 }
 
 /// Reads `pg_settings`, because `current_setting` also returns values that are merely set in a file and that
-/// no library knows. A provider may offer only `cron.max_running_jobs`.
+/// no library knows.
 pub(super) const SCHEDULER_SETTINGS: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN '' \
     ELSE l.list END AS libraries, \
-    CASE WHEN l.list NOT LIKE '%pg_cron%' THEN NULL \
-      WHEN (SELECT setting = '0' FROM pg_settings WHERE name = 'cron.max_running_jobs') THEN 'off' \
-      ELSE (SELECT setting FROM pg_settings WHERE name = 'cron.launch_active_jobs') END AS launch, \
+    CASE WHEN l.list LIKE '%pg_cron%' THEN (SELECT setting FROM pg_settings \
+      WHERE name = 'cron.launch_active_jobs') END AS launch, \
     CASE WHEN l.list LIKE '%pg_partman_bgw%' THEN (SELECT setting FROM pg_settings \
       WHERE name = 'pg_partman_bgw.dbname') END AS dbname \
     FROM (SELECT current_setting('shared_preload_libraries')) AS l(list)";

@@ -8,7 +8,7 @@
 //! The step reports and leaves two kinds of extensions:
 //! - The new binaries still provide the installed version, so that pair is supported.
 //! - It has tables and no library, such as `pg_partman`. Its rows replicate in both directions, and an update could
-//!   change the tables on one cluster only.
+//!   change the tables on one cluster only. So does pg_cron unless it is preloaded, because its update would fail.
 //!
 //! Otherwise the step fails. With old SQL definitions and a new library, results can be wrong without an
 //! error, and this is the last moment to fix that before anyone uses the new cluster.
@@ -72,7 +72,8 @@ const OUTDATED: &str = concat!(
            EXISTS (SELECT FROM pg_catalog.pg_available_extension_versions v
                    WHERE v.name = e.extname AND v.version = e.extversion) AS provided,
            coalesce(m.has_rows, false) AS has_rows, coalesce(m.has_rights, false) AS has_rights,
-           coalesce(m.has_library, false) AS has_library,
+           coalesce(m.has_library, false) AND (e.extname <> 'pg_cron'
+             OR current_setting('shared_preload_libraries') LIKE '%pg_cron%') AS has_library,
            n.nspname::text AS schema, pg_catalog.pg_get_userbyid(e.extowner)::text AS owner
     FROM pg_catalog.pg_extension e JOIN pg_catalog.pg_namespace n ON n.oid = e.extnamespace
     LEFT JOIN pg_catalog.pg_available_extensions a ON a.name = e.extname
