@@ -4,7 +4,7 @@ use aws_sdk_rds::types::{DbCluster, DbInstance, ServerlessV2ScalingConfiguration
 use pgleap_proto::snapshot::Endpoint;
 use pgleap_proto::{Code, Diagnostic};
 
-use super::{replicas, settings, snapshot};
+use super::{replicas, snapshot};
 use crate::halt::{Halt, Result};
 use crate::resource::{Database, Kind, Resource};
 use crate::run::{Run, missing};
@@ -60,9 +60,9 @@ fn verify(run: &Run<'_>, target: &Database, declared: &Endpoint) -> Result {
         ));
     }
     let is_attached = run.group_kinds().iter().all(|&kind| target.group(kind) == Some(&run.names.temporary));
-    // A reboot would come too late: the copy has run with other parameters.
-    if !is_attached || settings::needs_reboot(target)? {
-        let message = format!("{} is not in effect on {head}", Kind::Group.named(&run.names.temporary));
+    // The agent asks the server whether they are in effect. A reboot would come too late.
+    if !is_attached {
+        let message = format!("{} is not attached to {head}", Kind::Group.named(&run.names.temporary));
         return Err(Diagnostic::new(Code::ProviderRefused, message)
             .with_detail("Jobs or subscriptions may have run on the copy.")
             .with_hint("Cancel the operation and start again.")

@@ -9,7 +9,7 @@ use crate::run::Run;
 use crate::shape::{Monitoring, Storage};
 
 /// Waits while parameters are being applied.
-pub fn needs_reboot(database: &Database) -> Result<bool> {
+fn needs_reboot(database: &Database) -> Result<bool> {
     let own = database.primary()?.db_parameter_groups().iter().map(|group| group.parameter_apply_status());
     let members = database.cluster.iter().flat_map(DbCluster::db_cluster_members);
     let writer = members.filter(|member| member.is_cluster_writer() == Some(true));
