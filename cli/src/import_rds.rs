@@ -3,6 +3,9 @@
 use std::path::Path;
 
 use pgleap_common::provider;
+use pgleap_core::fleet::snapshot::{
+    MAX_SOURCE_LENGTH, MAX_TARGET_LENGTH, OLDEST_UPGRADE_TARGET, is_identifier,
+};
 use pgleap_proto::snapshot::instances::Service;
 use pgleap_proto::snapshot::provider_reply::Outcome;
 use pgleap_proto::snapshot::{Endpoint, Instances, ProviderRequest, Verb};
@@ -13,9 +16,6 @@ use crate::remote::{Connection, cluster_name};
 
 const CA_FILE: &str = "/etc/pgleap/rds-ca.pem";
 const PASSFILE: &str = "/etc/pgleap/pgpass";
-const MAX_SOURCE_LENGTH: usize = 63;
-const MAX_TARGET_LENGTH: usize = 40;
-const OLDEST_UPGRADE_TARGET: u32 = 15;
 
 /// An RDS instance or an Aurora cluster, as the operator has named it.
 #[derive(Debug, PartialEq, Eq)]
@@ -102,10 +102,7 @@ async fn discover(instances: Instances) -> Result<Instances, Diagnostic> {
 
 /// RDS stores identifiers in lower case.
 fn identifier(name: &str, longest: usize) -> Result<String, Diagnostic> {
-    let is_valid = name.len() <= longest
-        && name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.split('-').all(|word| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric()));
-    is_valid.then(|| name.to_ascii_lowercase()).ok_or_else(|| {
+    Some(name.to_ascii_lowercase()).filter(|name| name.len() <= longest && is_identifier(name)).ok_or_else(|| {
         Diagnostic::new(Code::ImportFailed, format!("invalid identifier \"{name}\"")).with_detail(format!(
             "It must begin with a letter, and consist of at most {longest} letters, digits and single hyphens between them."
         ))

@@ -18,7 +18,7 @@ mod remote;
 mod rollout;
 mod rules;
 mod section;
-mod snapshot;
+pub mod snapshot;
 mod spec;
 mod stages;
 mod suggest;

@@ -8,9 +8,12 @@ use super::read::small;
 use super::section::Section;
 use super::spec::ClusterSpec;
 
-/// The provider's limit is 63, and the names of the other resources are derived from it.
-const MAX_TARGET_LENGTH: usize = 40;
-const MAX_SOURCE_LENGTH: usize = 63;
+/// The provider's limit for an identifier.
+pub const MAX_SOURCE_LENGTH: usize = 63;
+/// The names of the other resources are derived from the target's.
+pub const MAX_TARGET_LENGTH: usize = 40;
+/// `pg_upgrade` keeps the OIDs of databases from this version on, and the record of the fence needs them.
+pub const OLDEST_UPGRADE_TARGET: u32 = 15;
 const MAX_READ_REPLICAS: u64 = 15;
 
 /// The options of `method = "snapshot"`.
@@ -120,13 +123,16 @@ fn choices(section: &mut Section<'_, '_>) -> Choices {
     choices
 }
 
-/// The provider stores identifiers in lower case.
-fn identifier(section: &mut Section<'_, '_>, key: &'static str, example: &str, most: usize) -> String {
-    let text = section.text(key, example);
+/// Whether it has the form in which the provider stores identifiers.
+pub fn is_identifier(text: &str) -> bool {
     let is_word =
         |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-    let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase()) && text.split('-').all(is_word);
-    if !text.is_empty() && !is_valid {
+    text.starts_with(|c: char| c.is_ascii_lowercase()) && text.split('-').all(is_word)
+}
+
+fn identifier(section: &mut Section<'_, '_>, key: &'static str, example: &str, most: usize) -> String {
+    let text = section.text(key, example);
+    if !text.is_empty() && !is_identifier(&text) {
         section.fault(
             key,
             format!("invalid identifier \"{text}\""),

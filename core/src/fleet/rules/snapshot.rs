@@ -1,12 +1,9 @@
 //! A snapshot: one agent serves all nodes with one login, and the new cluster is one that the provider can create.
 
 use super::super::reader::Reader;
-use super::super::snapshot::SnapshotSpec;
+use super::super::snapshot::{OLDEST_UPGRADE_TARGET, SnapshotSpec};
 use super::super::spec::{ClusterSpec, FleetSpec};
 use super::{new_path, old_path};
-
-/// `pg_upgrade` keeps the OIDs of databases from this version on, and the record of the fence needs them.
-const OLDEST_UPGRADE_TARGET: u32 = 15;
 
 pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
     for (c, cluster) in spec.clusters.iter().enumerate() {
