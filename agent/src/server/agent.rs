@@ -144,6 +144,9 @@ impl Agent for AgentService {
                     pgleap_host::state::records::forget::<pgleap_proto::agent::AgentEvent>(
                         state_dir, operation,
                     ),
+                    pgleap_host::state::records::forget::<crate::step::upgrade::refresh_collations::Record>(
+                        state_dir, operation,
+                    ),
                     crate::replication::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),

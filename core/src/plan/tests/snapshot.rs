@@ -39,6 +39,7 @@ fn steps_follow_each_other_and_replication_waits_for_no_cleanup() {
             "upgrade.resume_copy",
             "upgrade.fence_node",
             "upgrade.update_extensions",
+            "upgrade.refresh_collations",
             "upgrade.analyze",
             "replicate.subscribe",
         ];

@@ -28,7 +28,7 @@ WITH RECURSIVE ordered (type) AS (
 const INDEXES: &str = "
 SELECT format('%I.%I', n.nspname, x.relname)
 FROM pg_index i JOIN pg_class x ON x.oid = i.indexrelid JOIN pg_namespace n ON n.oid = x.relnamespace
-WHERE x.relkind = 'i' AND x.relpersistence <> 't' AND i.indisvalid AND (
+WHERE x.relkind = 'i' AND x.relpersistence <> 't' AND i.indisvalid AND pg_has_role(x.relowner, 'USAGE') AND (
       EXISTS (SELECT FROM unnest(i.indcollation::oid[]) AS k (oid) WHERE k.oid = ANY ($1))
    OR EXISTS (SELECT FROM pg_attribute a JOIN ordered o ON o.type = a.atttypid
               WHERE a.attrelid = i.indexrelid OR a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey))

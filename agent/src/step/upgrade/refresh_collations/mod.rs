@@ -12,14 +12,16 @@
 
 mod indexes;
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::units::count;
 use pgleap_host::pg::marker::{self, Marker};
+use pgleap_host::state::records;
 use pgleap_postgres::collations::{self, Collation, DEFAULT};
+use pgleap_postgres::remote::optional;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CollationsOutput, Output, RefreshCollations, output};
@@ -28,6 +30,7 @@ use pgleap_system::error::required;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::{Deserialize, Serialize};
 
+use crate::replication::copy::remote::instance::databases;
 use crate::step::{Probe, Step};
 
 /// A file in the data directory which says that this step has dealt with the old primary's versions. No
@@ -38,10 +41,15 @@ const RECORD: &str = "pgleap.collations";
 pub struct RefreshCollationsStep(pub RefreshCollations);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Record {
+pub(crate) struct Record {
     #[serde(flatten)]
     marker: Marker,
     done: CollationsOutput,
+}
+
+/// For a remote node.
+impl records::Record for Record {
+    const DIRECTORY: &'static str = "collations";
 }
 
 /// A database in which some collations sort differently than before.
@@ -79,8 +87,11 @@ fn output(done: CollationsOutput) -> Output {
 #[async_trait]
 impl Step for RefreshCollationsStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
-        cx.confine(&self.node()?.data_dir)?;
         let settled = self.settled(cx)?;
+        // The provider's collations keep their recorded versions.
+        if let Some(done) = settled.clone().filter(|_| self.node().is_ok_and(Node::is_remote)) {
+            return Ok(Probe::Done(output(done)));
+        }
         let unrecorded = self.unrecorded_databases().await?;
         if self.affected(settled.is_none()).await?.is_empty() && unrecorded.is_empty() {
             return Ok(Probe::Done(output(settled.unwrap_or_default())));
@@ -133,7 +144,11 @@ impl Step for RefreshCollationsStep {
                 count(done.changed.len(), "changed collation", "changed collations")
             ),
         );
-        marker::write_file(&self.record()?, &Record { marker: Marker::of(cx), done })
+        let record = Record { marker: Marker::of(cx), done };
+        if node.is_remote() {
+            return records::save(&cx.config.state_dir, &cx.operation, &node.name, &record);
+        }
+        marker::write_file(&Path::new(&node.data_dir).join(RECORD), &record)
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
@@ -162,13 +177,14 @@ impl RefreshCollationsStep {
         required(&self.0.node, "node")
     }
 
-    fn record(&self) -> Result<PathBuf> {
-        Ok(PathBuf::from(&self.node()?.data_dir).join(RECORD))
-    }
-
     /// What this operation did about the old primary's versions; `None` if it has not come so far.
     fn settled(&self, cx: &Context) -> Result<Option<CollationsOutput>> {
-        let record = marker::read_file::<Record>(&self.record()?)?;
+        let node = self.node()?;
+        let record: Option<Record> = if node.is_remote() {
+            records::load(&cx.config.state_dir, &cx.operation, &node.name)?
+        } else {
+            marker::read_file(&cx.confine(&node.data_dir)?.join(RECORD))?
+        };
         Ok(record.filter(|record| record.marker == Marker::of(cx)).map(|record| record.done))
     }
 
@@ -176,15 +192,8 @@ impl RefreshCollationsStep {
     /// with the old primary's versions.
     async fn affected(&self, old: bool) -> Result<Vec<Affected>> {
         let node = self.node()?;
-        let session = sql::connect_any(node).await?;
-        let names = "SELECT datname::text FROM pg_database WHERE datallowconn ORDER BY 1";
-        let rows = session
-            .query(names, &[])
-            .await
-            .with_context(|| format!("could not read the databases of node {}", node.name))?;
         let mut all = Vec::new();
-        for row in rows {
-            let database: String = row.get(0);
+        for database in databases(&sql::connect_any(node).await?).await? {
             let session = sql::connect(node, &database).await?;
             let found = collations::read(&session).await?;
             let passed = |collation: Collation| {
@@ -243,8 +252,10 @@ impl RefreshCollationsStep {
     async fn record_collations(&self, affected: &Affected) -> Result<()> {
         let collations = affected.collations.iter().map(|(collation, _)| collation);
         let old = collations.filter(|c| c.oid != DEFAULT && !c.recorded.is_empty() && c.recorded != c.actual);
+        let is_remote = self.node()?.is_remote();
         let statements: Vec<String> = old
             .map(|c| format!("ALTER COLLATION {}.{} REFRESH VERSION", ident(&c.schema), ident(&c.name)))
+            .map(|statement| if is_remote { optional(&statement) } else { statement })
             .collect();
         let session = connect_durable(self.node()?, &affected.database).await?;
         let recorded = session.batch_execute(&statements.join("; ")).await;
@@ -261,8 +272,8 @@ impl RefreshCollationsStep {
         if !PgVersion(node.major).has(Feature::DatabaseCollations) {
             return Ok(Vec::new());
         }
-        let sql = "SELECT datname::text FROM pg_database \
-                   WHERE datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
+        let sql = "SELECT datname::text FROM pg_database WHERE pg_has_role(datdba, 'USAGE') \
+                   AND datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
         let rows = sql::connect_any(node).await?.query(sql, &[]).await;
         let rows =
             rows.with_context(|| format!("could not read the collation versions of node {}", node.name))?;

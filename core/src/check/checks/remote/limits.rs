@@ -121,8 +121,8 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
     (
         "collations",
         When::Snapshot,
-        "the indexes are inherited, and are not rebuilt if the provider's new version sorts differently",
-        "Before a switchover, look for warnings about collation versions in the new instance's log, and run REINDEX.",
+        "if the new instance reports other versions of collations, their indexes are rebuilt before replication starts",
+        "Let the WAL budget allow for that. A rehearsal shows whether it happens.",
     ),
     (
         "failover",
