@@ -24,6 +24,7 @@ pub async fn create(
 ) -> Result<()> {
     let libraries = base.binaries.setting("PGLEAP_PROVIDER").context("run `make setup-managed` first")?;
     let (primary, replicas) = nodes.split_first().context("no nodes")?;
+    let library = format!("{libraries}/{version}.so");
     let arguments = [
         format!("MASTER_PASSWORD={}", ROLE_PASSWORD.replace('\'', "''")),
         format!("LOGIN_PASSWORD={}", ROLE_PASSWORD.replace('\'', "''")),
@@ -32,14 +33,18 @@ pub async fn create(
         include_str!("../managed/instance.sh").to_owned(),
         "instance.sh".to_owned(),
         primary.bin_dir.display().to_string(),
-        format!("{libraries}/{version}.so"),
+        library.clone(),
         primary.data_dir.display().to_string(),
         primary.address.clone(),
         primary.port.to_string(),
         base.join("provider").display().to_string(),
     ];
     base.run("/usr/bin/env", &arguments.each_ref().map(String::as_str)).await?;
-    start(base, primary, settings).await?;
+    let mut settings = settings.to_vec();
+    for (_, value) in settings.iter_mut().filter(|(name, _)| name == "shared_preload_libraries") {
+        *value = format!("{library},{value}");
+    }
+    start(base, primary, &settings).await?;
     for replica in replicas {
         add_replica(base, primary, replica).await?;
     }

@@ -9,6 +9,7 @@ ENGINES = ("postgres", "aurora-postgresql")
 CLASSES = ("db.r6g.large", "db.r6g.xlarge")
 # The minor versions are invented. A source has the second one, from which the last major has only two valid targets.
 MINORS = (2, 9, 10, 11)
+CRON = {"database_name": "STRING", "launch_active_jobs": "BOOLEAN", "use_background_workers": "BOOLEAN"}
 FIXED = {"fsync", "listen_addresses", "log_line_prefix", "port", "ssl", "unix_socket_directories", "wal_level"}
 
 
@@ -86,6 +87,9 @@ class Catalog:
                 "InvalidParameterValue", f"ParameterGroupFamily {name} is not a valid parameter group family."
             )
         settings = self.settings[int(re.sub(r"\D", "", name))]
+        # Not every family has it.
+        if not name.startswith("aurora"):
+            settings = {key: value for key, value in settings.items() if key != "cron.launch_active_jobs"}
         is_aurora_instance = name.startswith("aurora") and not is_cluster
         return {key: value for key, value in settings.items() if not (is_aurora_instance and key.startswith("rds."))}
 
@@ -93,6 +97,7 @@ class Catalog:
 def _settings(major: Major) -> dict[str, Members]:
     rows = [line.split("\t") for line in run(major.postgres, "--describe-config").splitlines()]
     rows.append(["rds.logical_replication", "postmaster", "", "BOOLEAN", "0"])
+    rows += [[f"cron.{name}", "postmaster", "", kind, ""] for name, kind in CRON.items()]
     return {
         name.lower(): {
             "ParameterName": name.lower(),

@@ -6,6 +6,6 @@ pub(crate) mod journeys;
 mod one_machine;
 mod plan;
 mod roles;
-mod schema;
+pub(crate) mod schema;
 mod sync;
 mod watch;

@@ -12,7 +12,7 @@ const CAN_CONNECT: &str = "SELECT 1 WHERE has_database_privilege('clerk', 'shop'
 const ONE: &str = "md511111111111111111111111111111111";
 const TWO: &str = "md522222222222222222222222222222222";
 
-pub(super) fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
+pub(crate) fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
     let path = fleet.base.join(ROLE_PASSWORDS);
     let text = std::fs::read_to_string(&path)?;
     let mut kept = String::from_iter(text.split_inclusive('\n').filter(|line| !line.starts_with("clerk:")));

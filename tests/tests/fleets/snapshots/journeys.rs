@@ -16,7 +16,7 @@ use super::judge::{self, Found};
 use crate::managed::journeys::{PRIVILEGES, migrate, run, switch_and_finish};
 
 /// The host of all nodes.
-const HOST: &str = "o1";
+pub const HOST: &str = "o1";
 
 const EVENT_TRIGGERS: &str = "
     CREATE FUNCTION public.audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
@@ -137,11 +137,17 @@ async fn rds_from_15_to_18_and_removal_of_the_old_instance() -> Result<()> {
         upgrade_with_crashes(scenario, 0).await?;
         require_subscription_only_on_old(scenario)?;
         unsubscribe(scenario).await?;
-        switch_and_finish(scenario, privileges, finish_and_remove_old).await?;
+        let finish = async |scenario: &mut Scenario| {
+            finish_and_remove_old(scenario).await?;
+            let new = scenario.leader(Side::New);
+            let found = new.value("shop", DESCRIBE_EVENT_TRIGGERS).await?;
+            ensure!(found == triggers, "{triggers:?} became {found:?}");
+            // Any other event trigger is one that pgleap has left.
+            new.execute("shop", "DROP FUNCTION public.audit CASCADE").await
+        };
+        switch_and_finish(scenario, privileges, finish).await?;
 
         require_subscription_only_on_old(scenario)?;
-        let found = scenario.leader(Side::New).value("shop", DESCRIBE_EVENT_TRIGGERS).await?;
-        ensure!(found == triggers, "{triggers:?} became {found:?}");
         let account = scenario.fleet.rds()?.account()?;
         ensure!(account.calls.iter().any(|call| call.error == "Throttling"), "no call was throttled");
         let mut names = account.resources.into_keys();

@@ -10,6 +10,7 @@ use pgleap_tests::managed::from_snapshot;
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::Side;
 
+use super::inherited::start_and_interrupt;
 use super::judge::{self, Found};
 use crate::managed::journeys::run;
 
@@ -61,6 +62,21 @@ async fn wrong_lsn_stops_before_the_upgrade() -> Result<()> {
         let status = stops_with(scenario, Code::SnapshotPositionUnknown).await?;
         ensure!(status.contains("the provider reports"), "{status}");
         require_old_version(scenario)?;
+        scenario.cancel().await?;
+        found.require_same(scenario).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_to_the_copy_stops_before_the_upgrade() -> Result<()> {
+    run(from_snapshot(RdsOptions::of(Service::Aurora), "18", 1), async |scenario| {
+        let found = Found::take(scenario).await?;
+        let write =
+            scenario.leader(Side::New).execute("shop", "INSERT INTO shop.customers (mail) VALUES ('stray')");
+        start_and_interrupt(scenario, "convert.find_position", write).await?;
+        let status = stops_with(scenario, Code::SnapshotPositionUnknown).await?;
+        ensure!(status.contains("which the old primary lacks"), "{status}");
         scenario.cancel().await?;
         found.require_same(scenario).await
     })
