@@ -10,7 +10,7 @@ help:
 	@echo 'make demo              upgrade a small fleet under load on this machine, switch over and back'
 	@echo 'make playground        the same fleet to practise on, until Ctrl-C; OPTIONS=--help lists the options'
 	@echo 'make playground-stop   stop it from another terminal'
-	@echo 'make test              formatting, clippy, and the tests to run before each commit'
+	@echo 'make test              formatting, linters, and the tests to run before each commit'
 	@echo 'make test-GROUP        one group of tests; TEST=x selects those whose name contains x, KEEP=1 keeps their fleets'
 	@echo '                       $(GROUPS)'
 	@echo 'make test-all          `make test` and every group (hours)'
@@ -64,7 +64,7 @@ setup-managed: setup-compiler
 	tests/setup/provider.sh 11 14 15 18
 
 setup-snapshots: setup-managed
-	tests/setup/moto.sh
+	tests/setup/servers.sh moto
 
 setup-browser:
 	tests/setup/packages.sh chromium chromium-driver fonts-dejavu-core
@@ -128,7 +128,14 @@ playground-stop: PLAYGROUND := $(or $(CARGO_TARGET_DIR),target)/debug/playground
 playground-stop:
 	@if [ -x $(PLAYGROUND) ]; then $(PLAYGROUND) --stop; else echo 'No playground is running.'; fi
 
-lint: setup-quick
+# The simulation of RDS. The linters' environment lacks moto and botocore, so their types are not checked.
+lint-python: CODE := tests/src/managed/rds
+lint-python: setup-quick
+	bin=$$(tests/setup/python.sh linters) && \
+		$$bin/ruff format --no-cache --check --line-length 120 $(CODE) && $$bin/ruff check --no-cache $(CODE) && \
+		MYPYPATH=$(dir $(CODE)) $$bin/mypy --cache-dir target/mypy --strict --ignore-missing-imports -p $(notdir $(CODE))
+
+lint: lint-python
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the servers that fleets consist of, and an ordinary user to run them. Their locations go into target/pg.env.
 #
-#   servers.sh NAME...    patroni, newest-pgbouncer, vip-manager, or a PostgreSQL version as postgres.sh names it
+#   servers.sh NAME...    patroni, moto, newest-pgbouncer, vip-manager, or a PostgreSQL version as postgres.sh names it
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -33,8 +33,11 @@ for spec in "$@"; do
     name=${spec^^}
     if [ "$spec" = patroni ]; then
         ./packages.sh etcd-server
-        bin=$(./patroni.sh)
+        bin=$(./python.sh patroni)
         provide PGLEAP_PATRONI_BIN "$bin" "$bin/patroni"
+    elif [ "$spec" = moto ]; then
+        bin=$(./python.sh moto)
+        provide PGLEAP_MOTO_PYTHON "$bin/python" "$bin/python"
     elif [ "$spec" = newest-pgbouncer ]; then
         program=$(./newest.sh /usr/sbin/pgbouncer)
         provide PGLEAP_NEWEST_PGBOUNCER "$program" "$program"

@@ -66,7 +66,7 @@ class Account:
 
     def add_server(self, name: str, version: str) -> Server:
         node = self.config["nodes"][name]
-        paths = {key: Path(node[key]) for key in ("data_dir", "socket_dir", "log")}
+        paths: Members = {key: Path(node[key]) for key in ("data_dir", "socket_dir", "log")}
         self.servers[name] = Server(name=node["name"], port=node["port"], major=self.majors[major_of(version)], **paths)
         return self.servers[name]
 
@@ -79,7 +79,7 @@ class Account:
                 try:
                     self.enter(resources, state)
                     work()
-                except Exception:
+                except Exception:  # noqa: BLE001 (the test fails on it)
                     self.violations.append(traceback.format_exc())
                     outcome = "failed"
                 for resource in resources:
@@ -112,7 +112,9 @@ class Account:
         self.events.append({"SourceType": kind, "SourceIdentifier": name, "Message": message, "Date": date})
 
     def groups(self, is_cluster: bool) -> Members:
-        return self.store.backend.db_cluster_parameter_groups if is_cluster else self.store.backend.db_parameter_groups
+        backend = self.store.backend
+        groups: Members = backend.db_cluster_parameter_groups if is_cluster else backend.db_parameter_groups
+        return groups
 
     def group(self, name: str, is_cluster: bool) -> tuple[str, Settings]:
         """The family of a parameter group, and the values that were set."""

@@ -106,7 +106,7 @@ def restore_instance(account: Account, request: Members) -> Members:
     name = request["DBSnapshotIdentifier"]
     snapshot = account.snapshot(name)
     account.snapshots[name].require_available("InvalidDBSnapshotState")
-    fill = _restorer(account, f"snapshot-{name}", request.get("Port", snapshot["Port"]))
+    fill = _restorer(account, f"snapshot-{name}", request.get("Port") or snapshot["Port"])
     return _create(
         account, "RestoreDBInstanceFromDBSnapshot", {"DBSubnetGroupName": "default"} | request, snapshot, fill
     )
@@ -129,13 +129,15 @@ def clone_cluster(account: Account, request: Members) -> Members:
         raise Refusal("DBClusterAlreadyExistsFault", "DB Cluster already exists")
     require(request.get("RestoreType") == "copy-on-write" and request.get("UseLatestRestorableTime"), "not a clone")
     account.clusters[source["DBClusterIdentifier"]].require_available(CLUSTER_STATE)
+    if not (writer := _writer(source)):
+        raise Refusal(CLUSTER_STATE, "The source cluster has no writer.")
     group = account.group_for(
         request.get("DBClusterParameterGroupName"), source["Engine"], source["EngineVersion"], True
     )
     defaults = {"DBSubnetGroupName": "default", "DeletionProtection": False, "CopyTagsToSnapshot": False, "Port": 5432}
     account.store.call("RestoreDBClusterToPointInTime", **defaults | request | {"DBClusterParameterGroupName": group})
     account.store.backend.clusters[name].tags = request.get("Tags", [])
-    account.begin([account.clusters[name]], "creating", lambda: _copy(account, _writer(source), f"cluster-{name}"))
+    account.begin([account.clusters[name]], "creating", lambda: _copy(account, writer, f"cluster-{name}"))
     return {"DBCluster": account.cluster(name)}
 
 
@@ -200,7 +202,7 @@ def modify_instance(account: Account, request: Members) -> Members:
     name = request["DBInstanceIdentifier"]
     instance, resource = _idle_instance(account, name), account.instances[name]
     _check_class(request)
-    version = request.get("EngineVersion", instance["EngineVersion"])
+    version = request.get("EngineVersion") or instance["EngineVersion"]
     is_major = _is_major_upgrade(account, instance["EngineVersion"], request)
     present = instance["DBParameterGroups"][0]["DBParameterGroupName"]
     group = _next_group(account, request.get("DBParameterGroupName"), present, instance["Engine"], version)
@@ -229,7 +231,7 @@ def modify_cluster(account: Account, request: Members) -> Members:
     name = request["DBClusterIdentifier"]
     cluster, resource = account.cluster(name), account.clusters[name]
     resource.require_available(CLUSTER_STATE)
-    engine, version = cluster["Engine"], request.get("EngineVersion", cluster["EngineVersion"])
+    engine, version = cluster["Engine"], request.get("EngineVersion") or cluster["EngineVersion"]
     is_major = _is_major_upgrade(account, cluster["EngineVersion"], request)
     present = cluster["DBClusterParameterGroup"]
     group = _next_group(account, request.get("DBClusterParameterGroupName"), present, engine, version, True)

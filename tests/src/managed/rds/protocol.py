@@ -2,6 +2,7 @@
 
 import datetime
 import re
+from collections.abc import Callable
 from typing import Any
 from xml.sax.saxutils import escape
 
@@ -85,7 +86,7 @@ def _take(shape: Shape, key: str, form: dict[str, str]) -> Any:
         return None
     _check_enum(shape, text)
     boolean = {"true": True, "false": False}.__getitem__
-    parsers = {
+    parsers: dict[str, Callable[[str], object]] = {
         "boolean": boolean,
         "integer": int,
         "long": int,
@@ -99,7 +100,7 @@ def _take(shape: Shape, key: str, form: dict[str, str]) -> Any:
 
 
 def _item_name(shape: Shape) -> str:
-    return shape.member.serialization.get("name", "member")
+    return str(shape.member.serialization.get("name", "member"))
 
 
 def _check_enum(shape: Shape, value: str) -> None:
@@ -114,7 +115,8 @@ def page(operation: OperationModel, request: Members, reply: Members) -> Members
         return {"EngineDefaults": page(operation, request, reply["EngineDefaults"])}
     name, items = next((name, value) for name, value in reply.items() if isinstance(value, list))
     marker = re.fullmatch(rf"{operation.name}-(\d+)", request.get("Marker", f"{operation.name}-0"))
-    require(marker, "the marker is not from this action")
+    if not marker:
+        raise Violation("the marker is not from this action")
     start = int(marker[1])
     end = start + min(request.get("MaxRecords", 100), (len(items) + 1) // 2)
     return reply | {name: items[start:end], "Marker": f"{operation.name}-{end}" if end < len(items) else None}
@@ -146,7 +148,7 @@ def _element(shape: Shape, tag: str, value: Any) -> str:
 
 
 def refusal_status(operation: OperationModel, refusal: Refusal) -> int:
-    statuses = {
+    statuses: dict[str, int] = {
         shape.error_code: shape.metadata["error"].get("httpStatusCode", 400) for shape in operation.error_shapes
     }
     require(refusal.code in statuses.keys() | COMMON_ERRORS, f"the model lacks the error {refusal}")

@@ -22,7 +22,7 @@ OBSTACLES = {
 
 
 def run(*command: object, directory: Path | None = None, check: bool = True) -> str:
-    ran = subprocess.run([str(word) for word in command], cwd=directory, capture_output=True, text=True)
+    ran = subprocess.run([str(word) for word in command], cwd=directory, capture_output=True, text=True, check=False)
     if check and ran.returncode != 0:
         raise RuntimeError(f"{command[0]} failed: {ran.stderr}{ran.stdout}")
     return ran.stdout.strip()

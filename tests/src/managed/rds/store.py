@@ -29,7 +29,7 @@ class Store:
         prepared = AWSRequest("POST", "http://127.0.0.1/", headers, form["body"]).prepare()
         status, _, body = RDSResponse.dispatch(normalize_request(prepared))
         response = {"status_code": status, "headers": {}, "body": body.encode() if isinstance(body, str) else body}
-        reply = create_parser("query").parse(response, operation.output_shape)
+        reply: Members = create_parser("query").parse(response, operation.output_shape)
         if "Error" in reply:
             raise Refusal(reply["Error"]["Code"], reply["Error"]["Message"])
         del reply["ResponseMetadata"]
