@@ -32,6 +32,7 @@ pub async fn discover(run: &mut Run<'_>) -> Result<Instances> {
         service: service.into(),
         region: run.api.region.clone(),
         source: head.name.clone(),
+        source_arn: head.arn.clone(),
         old_major: version::major(&head.version),
         old_endpoints: [vec![first], endpoints::of_replicas(&source)].concat(),
         new_endpoints: predicted.filter(|_| !run.names.target.is_empty()).unwrap_or_default(),

@@ -22,7 +22,8 @@ const PASSFILE: &str = "/etc/pgleap/pgpass";
 pub(super) struct Source {
     identifier: String,
     region: Option<String>,
-    /// Only an ARN says so.
+    /// Only an ARN gives these.
+    account: Option<String>,
     is_cluster: bool,
 }
 
@@ -33,10 +34,10 @@ impl Source {
         if rest.split('/').next().is_some_and(|port| port.parse::<u16>().is_ok()) {
             return Ok(None);
         }
-        let (region, is_cluster, name) = match (scheme, &rest.split(':').collect::<Vec<_>>()[..]) {
-            ("rds", &[name]) => (None, false, name),
-            ("arn", &[_, "rds", region, _, kind @ ("db" | "cluster"), name]) if !region.is_empty() => {
-                (Some(region.to_owned()), kind == "cluster", name)
+        let (region, account, is_cluster, name) = match (scheme, &rest.split(':').collect::<Vec<_>>()[..]) {
+            ("rds", &[name]) => (None, None, false, name),
+            ("arn", &[_, "rds", region, account, kind @ ("db" | "cluster"), name]) if !region.is_empty() => {
+                (Some(region.to_owned()), Some(account.to_owned()), kind == "cluster", name)
             }
             _ => {
                 let message = format!("\"{text}\" names neither an RDS instance nor an Aurora cluster");
@@ -45,7 +46,7 @@ impl Source {
                 ));
             }
         };
-        Ok(Some(Source { identifier: identifier(name, MAX_SOURCE_LENGTH)?, region, is_cluster }))
+        Ok(Some(Source { identifier: identifier(name, MAX_SOURCE_LENGTH)?, region, account, is_cluster }))
     }
 
     pub fn in_region(self, option: Option<&str>) -> Result<Source, Diagnostic> {
@@ -72,8 +73,16 @@ impl Source {
         discover(Instances { target: choose_target(&old, target)?, ..named }).await
     }
 
-    /// The provider prefers an instance to a cluster with the same identifier.
+    /// The provider looks in the account of the credentials, and prefers an instance to a cluster with the same identifier.
     fn check_found(&self, found: &Instances) -> Result<(), Diagnostic> {
+        if let Some(account) = &self.account
+            && found.source_arn.split(':').nth(4) != Some(account)
+        {
+            let message = format!("the credentials do not belong to account \"{account}\"");
+            return Err(Diagnostic::new(Code::ImportFailed, message)
+                .with_detail(format!("They find {} instead.", found.source_arn))
+                .with_hint("Use that account's credentials, for example with AWS_PROFILE."));
+        }
         if self.is_cluster && (found.service() != Service::Aurora || found.source != self.identifier) {
             let message =
                 format!("\"{}\" is the identifier of an instance outside that cluster", self.identifier);
@@ -200,18 +209,28 @@ mod tests {
     }
 
     fn shop(region: Option<&str>) -> Source {
-        Source { identifier: "shop".into(), region: region.map(Into::into), is_cluster: false }
+        Source { identifier: "shop".into(), region: region.map(Into::into), account: None, is_cluster: false }
+    }
+
+    fn shop_by_arn(region: &str) -> Source {
+        Source { account: Some("123456789012".into()), ..shop(Some(region)) }
     }
 
     fn instances(source: &str, old_major: u32, new_major: u32) -> Instances {
-        Instances { source: source.into(), old_major, new_major, ..Instances::default() }
+        Instances {
+            source: source.into(),
+            source_arn: ARN.into(),
+            old_major,
+            new_major,
+            ..Instances::default()
+        }
     }
 
     #[test]
     fn source_is_an_identifier_or_an_arn() {
         assert_eq!(parsed("rds:Shop"), shop(None));
-        assert_eq!(parsed(ARN), shop(Some("eu-central-1")));
-        let cluster = Source { is_cluster: true, ..shop(Some("cn-north-1")) };
+        assert_eq!(parsed(ARN), shop_by_arn("eu-central-1"));
+        let cluster = Source { is_cluster: true, ..shop_by_arn("cn-north-1") };
         assert_eq!(parsed("arn:aws-cn:rds:cn-north-1:123456789012:cluster:shop"), cluster);
         for other in
             ["rds", "rds:5432", "rds:8008/patroni", "arn:8008", "http://rds:8008", "host=rds", "rds.yml"]
@@ -235,7 +254,7 @@ mod tests {
     fn region_must_agree_with_the_arn() {
         assert_eq!(parsed("rds:shop").in_region(Some("us-east-1")), Ok(shop(Some("us-east-1"))));
         for option in [None, Some("eu-central-1")] {
-            assert_eq!(parsed(ARN).in_region(option), Ok(shop(Some("eu-central-1"))));
+            assert_eq!(parsed(ARN).in_region(option), Ok(shop_by_arn("eu-central-1")));
         }
         assert!(parsed(ARN).in_region(Some("us-east-1")).is_err());
     }
@@ -247,6 +266,13 @@ mod tests {
         let found = [aurora("shop"), aurora("other"), instances("shop", 15, 18)];
         assert_eq!(found.each_ref().map(|found| cluster.check_found(found).is_ok()), [true, false, false]);
         assert!(found.iter().all(|found| parsed("rds:shop").check_found(found).is_ok()));
+    }
+
+    #[test]
+    fn arn_does_not_describe_a_namesake_in_another_account() {
+        let sources = [ARN, &ARN.replace("123456789012", "210987654321"), "rds:shop"];
+        let is_found = |source| parsed(source).check_found(&instances("shop", 15, 18)).is_ok();
+        assert_eq!(sources.map(is_found), [true, false, true]);
     }
 
     #[test]

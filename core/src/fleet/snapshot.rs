@@ -49,7 +49,7 @@ impl ClusterSpec {
             old_endpoints: self.old.nodes.iter().map(|node| endpoint(&node.address, node.port)).collect(),
             new_endpoints: self.new.nodes.iter().map(|node| endpoint(&node.address, node.port)).collect(),
             choices: Some(choices),
-            source_id: String::new(),
+            ..Instances::default()
         })
     }
 }

@@ -5,12 +5,12 @@ use pgleap_tests::harness::Base;
 use pgleap_tests::harness::rds::{REGION, Rds, RdsOptions, SOURCE, Service};
 use pgleap_tests::managed::from_snapshot;
 
-async fn import((service, cluster): (Service, &str)) -> Result<()> {
+async fn import((service, prefix, cluster): (Service, &str, &str)) -> Result<()> {
     let mut base = Base::new()?;
     base.install(&["pgleap", "pgleap-aws"])?;
     let rds = Rds::start(&base, &from_snapshot(RdsOptions::of(service), "18", 2).fleet, &[], &[]).await?;
     let mut command = base.command(base.join("bin/pgleap"));
-    command.args(["fleet", "import", &format!("rds:{SOURCE}"), "--to", "18", "--region", REGION]);
+    command.args(["fleet", "import", &format!("{prefix}:{SOURCE}"), "--to", "18", "--region", REGION]);
     rds.serve(&mut command);
     let output = tokio::process::Command::from(command).output().await?;
     let calls = rds.account()?.calls;
@@ -34,6 +34,7 @@ async fn import((service, cluster): (Service, &str)) -> Result<()> {
 
 test_each! {
     import;
-    describes_an_instance: (Service::Rds, ""),
-    describes_an_aurora_cluster: (Service::Aurora, "cluster-"),
+    describes_an_instance: (Service::Rds, "rds", ""),
+    describes_an_aurora_cluster: (Service::Aurora, "rds", "cluster-"),
+    describes_an_arn: (Service::Aurora, &format!("arn:aws:rds:{REGION}:123456789012:cluster"), "cluster-"),
 }

@@ -125,6 +125,11 @@ async fn finish_and_remove_old(scenario: &mut Scenario) -> Result<()> {
     Ok(())
 }
 
+fn final_snapshot(scenario: &Scenario) -> Result<String> {
+    let mut names = judge::resources(scenario)?.into_keys();
+    names.find(|name| name.contains(&format!("snapshot {SOURCE}-final-"))).context("no final snapshot")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn rds_from_15_to_18_and_removal_of_the_old_instance() -> Result<()> {
     let rds = RdsOptions { throttle_every: 11, is_protected: false, ..RdsOptions::of(Service::Rds) };
@@ -150,9 +155,7 @@ async fn rds_from_15_to_18_and_removal_of_the_old_instance() -> Result<()> {
         require_subscription_only_on_old(scenario)?;
         let account = scenario.fleet.rds()?.account()?;
         ensure!(account.calls.iter().any(|call| call.error == "Throttling"), "no call was throttled");
-        let mut names = account.resources.into_keys();
-        let last = names.find(|name| name.starts_with(&format!("snapshot {SOURCE}-final-")));
-        judge::require_released(scenario, [last.context("no final snapshot")?, format!("group {SOURCE}")])?;
+        judge::require_released(scenario, [final_snapshot(scenario)?, format!("group {SOURCE}")])?;
         judge::require_once(
             scenario,
             &["CreateDBSnapshot", "RestoreDBInstanceFromDBSnapshot", "CreateDBInstanceReadReplica"],
@@ -162,8 +165,8 @@ async fn rds_from_15_to_18_and_removal_of_the_old_instance() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aurora_from_15_to_18_without_inherited_slots() -> Result<()> {
-    let rds = RdsOptions { keeps_slots: false, ..RdsOptions::of(Service::Aurora) };
+async fn aurora_from_15_to_18_without_inherited_slots_and_later_removal() -> Result<()> {
+    let rds = RdsOptions { keeps_slots: false, is_protected: false, ..RdsOptions::of(Service::Aurora) };
     run(from_snapshot(rds, "18", 2), async |scenario| {
         let before = judge::resources(scenario)?;
         let privileges = scenario.leader(Side::Old).value("shop", PRIVILEGES).await?;
@@ -175,7 +178,14 @@ async fn aurora_from_15_to_18_without_inherited_slots() -> Result<()> {
             ensure!(after.get(name) == Some(resource), "{resource:#} became {:#?}", after.get(name));
         }
         judge::require_released(scenario, before.into_keys())?;
-        judge::require_once(scenario, &["RestoreDBClusterToPointInTime"])
+
+        // The old cluster is fenced, so nothing can show that it has no other data.
+        let remove =
+            ["finish", &scenario.fleet.name, "--yes", "--remove-old", "--accept", "loss:uninspected"];
+        scenario.fleet.pgleap_ok(&remove).await?;
+        let groups = [format!("cluster group {SOURCE}"), format!("group {SOURCE}")];
+        judge::require_released(scenario, groups.into_iter().chain([final_snapshot(scenario)?]))?;
+        judge::require_once(scenario, &["RestoreDBClusterToPointInTime", "DeleteDBCluster"])
     })
     .await
 }
