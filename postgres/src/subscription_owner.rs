@@ -7,7 +7,7 @@
 //! The role is a superuser, because subscriptions need one before 16. It may log in, because the role of a
 //! background worker has to before 17. It has no password.
 //!
-//! A remote node has no such role. Its login owns the subscriptions.
+//! A remote node has no such role. Its login owns the subscriptions, and gets the setting instead.
 
 use pgleap_common::statements;
 use pgleap_proto::node::Node;
@@ -19,10 +19,30 @@ use super::sql::{self, Session, ident};
 const OF_OTHERS: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     JOIN pg_roles r ON r.oid = s.subowner WHERE s.subname::text = $1 AND r.rolname::text <> $1 ORDER BY 1";
 
+/// The abbreviation of `false` marks the setting as pgleap's, here and in `globals/read.sql`.
+const LET_LOGIN_WRITE: &str = "DO $$ BEGIN \
+    IF NOT EXISTS (SELECT FROM pg_roles, unnest(rolconfig) AS setting \
+      WHERE rolname = session_user AND starts_with(setting, 'default_transaction_read_only=')) \
+    THEN ALTER ROLE SESSION_USER SET default_transaction_read_only = 'fal'; END IF; END $$";
+
+const RESET_LOGIN: &str = "DO $$ BEGIN \
+    IF EXISTS (SELECT FROM pg_roles \
+        WHERE rolname = session_user AND 'default_transaction_read_only=fal' = ANY (rolconfig)) \
+      AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE starts_with(subname, 'pgleap_')) \
+    THEN ALTER ROLE SESSION_USER RESET default_transaction_read_only; END IF; END $$";
+
+/// Undoes [`create`] on a remote node that has no subscription of pgleap any more.
+pub async fn reset_login(session: &Session) -> Result<()> {
+    session.batch_execute(RESET_LOGIN).await.with_context(|| "could not reset a setting of the login")
+}
+
 /// Creates the role if it does not exist.
 pub async fn create(session: &Session, name: &str) -> Result<()> {
     if session.is_remote() {
-        return Ok(());
+        return session
+            .batch_execute(LET_LOGIN_WRITE)
+            .await
+            .with_context(|| "could not change a setting of the login");
     }
     let context = || format!("could not create role \"{name}\", which owns the subscriptions");
     let sql = "SELECT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles r ON r.oid = s.setrole \
@@ -67,6 +87,9 @@ pub async fn bring_over(node: &Node, session: &Session, name: &str) -> Result<Ve
 /// triggers have created in these databases.
 pub async fn drop_unused(node: &Node, databases: &[String], name: &str) -> Result<()> {
     let session = sql::connect_any(node).await?;
+    if node.is_remote() {
+        return reset_login(&session).await;
+    }
     let context = || format!("could not drop role \"{name}\", which owned the subscriptions");
     let sql = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname::text = $1) AND NOT EXISTS \
                (SELECT FROM pg_subscription s JOIN pg_roles r ON r.oid = s.subowner WHERE r.rolname::text = $1)";

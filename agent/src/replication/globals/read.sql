@@ -38,7 +38,7 @@ FROM pg_auth_members m CROSS JOIN to_jsonb(m) AS j JOIN roles r ON r.oid = m.rol
 WHERE r.rolname !~ '^pg_' OR u.rolname !~ '^pg_'
 GROUP BY r.rolname, u.rolname
 UNION ALL
--- Without the settings of the fence, and the timeout that pgleap gives the replication logins.
+-- Without the settings of the fence, and those that pgleap gives its logins.
 SELECT json_build_object('Setting', json_build_object('role', r.rolname, 'database', d.datname, 'name', name)),
   json_build_object('Text', value), NULL
 FROM pg_db_role_setting s
@@ -46,7 +46,8 @@ FROM pg_db_role_setting s
   LEFT JOIN roles r ON r.oid = s.setrole
   LEFT JOIN databases d ON d.oid = s.setdatabase
 WHERE (s.setrole = 0 OR r.oid IS NOT NULL) AND (s.setdatabase = 0 OR d.oid IS NOT NULL)
-  AND name NOT IN ('pgleap.closed', 'pgleap.found') AND (name, value) <> ('wal_sender_timeout', '1441min')
+  AND name NOT IN ('pgleap.closed', 'pgleap.found')
+  AND (name, value) NOT IN (('wal_sender_timeout', '1441min'), ('default_transaction_read_only', 'fal'))
   AND NOT (
     s.setdatabase <> 0 AND name = 'default_transaction_read_only'
     AND (s.setrole = 0 OR EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE starts_with(mark, 'pgleap.closed='))))

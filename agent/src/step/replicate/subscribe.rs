@@ -216,13 +216,13 @@ impl SubscribeStep {
                 format!("{}; {};", subscription.create(), statements::follow_tables(&self.0.subscription))
             }
         };
+        subscription_owner::create(&session, &self.0.subscription).await?;
         if node.is_remote() {
             // The position comes last, because it shows that the rest is done.
             let (name, Conninfo { host, port, .. }) = (&self.0.subscription, self.publisher()?);
             Refresh { node, publisher: (host, *port), name, add: Add::All }.run(&session).await?;
             return subscriptions::advance(&session, name, self.target()?).await;
         }
-        subscription_owner::create(&session, &self.0.subscription).await?;
         let own = statements::own_subscription(&self.0.subscription);
         // Moves the origin last: an abort does not undo that, and after it only the commit can fail.
         let advance = statements::advance_origin(&self.0.subscription, &self.target()?.to_string());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgleap_host::fence;
 use pgleap_postgres::remote::optional;
 use pgleap_postgres::sql::{self, Session, ident};
-use pgleap_postgres::{is_providers_database, labels, subscriptions};
+use pgleap_postgres::{is_providers_database, labels, subscription_owner, subscriptions};
 use pgleap_proto::node::Node;
 use pgleap_system::context::{Context, REHEARSAL};
 use pgleap_system::deletions::{Evidence, Statement};
@@ -198,7 +198,7 @@ impl<'a> Instance<'a> {
             self.disconnect(name, "NOT rolsuper").await?;
             self.execute(&format!("{} {}", Statement::DropDatabase.sql(evidence), ident(name))).await?;
         }
-        Ok(())
+        subscription_owner::reset_login(&self.server).await
     }
 
     async fn disconnect(&self, database: &str, condition: &str) -> Result<()> {
