@@ -133,7 +133,9 @@ impl<'a> Connector<'a> {
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
         );
-        let prepared = match session.batch_execute(&format!("{set}{EVENT_TRIGGERS}")).await {
+        // A standby refuses a query in a transaction that is serializable by default.
+        let all = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED;{set}{EVENT_TRIGGERS}");
+        let prepared = match session.batch_execute(&all).await {
             // `check` names the missing privilege.
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
                 session.batch_execute(&set).await
