@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pgleap_postgres::{slots, sql};
 use pgleap_system::error::{Code, Result, StepError};
 
 use crate::monitor::node::MonitoredNode;
@@ -17,6 +18,10 @@ pub(super) async fn round(monitored: Arc<MonitoredNode>) -> Result<()> {
     };
     // These have their own reports.
     if server.in_recovery || wal_guard::has_released(&config.state_dir, &cluster.operation, &node.name)? {
+        return Ok(());
+    }
+    // The sample may be older than the slot of a new database.
+    if slots::find(&sql::connect_any(node).await?, &lost.slot).await?.is_some_and(|slot| !slot.is_lost()) {
         return Ok(());
     }
     let message =
