@@ -1,8 +1,10 @@
 //! The provider can create the new cluster from a snapshot of the old one.
 
+use pgleap_proto::agent::ServerFacts;
 use pgleap_proto::snapshot::Remark;
 use pgleap_proto::snapshot::remark::Severity;
 
+use super::remote::target::minimums;
 use super::{Check, Method, Need, Problem, Verdict, View};
 use crate::check::owners::Thing;
 
@@ -30,6 +32,7 @@ fn run(view: &View<'_>) -> Verdict {
         return Some(vec![Problem::error(subject, message, hint(&error.hint))]);
     }
     let mut problems = Vec::from_iter(facts.remarks.iter().map(problem).chain(claimed(view)));
+    problems.extend(low_parameters(view).unwrap_or_default());
     let is_explained = facts.remarks.iter().any(|remark| remark.severity() == Severity::Error);
     if (facts.source_id.is_empty() || facts.engine_version.is_empty()) && !is_explained {
         let message = "the provider did not report the old cluster's resource ID and the new version";
@@ -53,6 +56,20 @@ fn problem(remark: &Remark) -> Problem {
         Severity::Note => Problem::note,
     };
     problem(&remark.subject, &remark.message, hint(&remark.hint))
+}
+
+/// The check "way-back" covers the values that the new cluster inherits.
+fn low_parameters(view: &View<'_>) -> Verdict {
+    let chosen = &view.cluster.snapshot.as_ref()?.choices.parameters;
+    let low = minimums(view, &ServerFacts::default())?.into_iter().filter_map(|(name, least)| {
+        let value = chosen.get(name)?.trim().parse::<i64>().ok().filter(|value| *value < least)?;
+        Some(Problem::error(
+            format!("cluster {}", view.cluster.name),
+            format!("{name} will be {value} on the new cluster, but replication requires {least}"),
+            "Increase it in \"parameters\" of [cluster.snapshot].",
+        ))
+    });
+    Some(low.collect())
 }
 
 /// The provider does not know a target that another operation has yet to create.

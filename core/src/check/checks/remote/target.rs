@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::ident;
+use pgleap_proto::agent::ServerFacts;
 use pgleap_proto::side::Side;
 
 use super::super::{Check, Method, Need, Problem, Verdict, View, databases, few, number, setting};
@@ -120,19 +121,24 @@ fn reader(view: &View<'_>) -> Option<Problem> {
     Some(Problem::warning(format!("role {role}"), message, hint))
 }
 
-/// For both directions of replication.
-fn parameters(view: &View<'_>, new: &Primary<'_>) -> Verdict {
-    let (server, count) = (new.server, databases(view)?.len() as i64);
-    let minimums = [
+/// What a remote new primary needs for both directions of replication, in addition to what `server` uses.
+pub(in crate::check) fn minimums(view: &View<'_>, server: &ServerFacts) -> Option<[(&'static str, i64); 6]> {
+    let count = databases(view)?.len() as i64;
+    Some([
         ("max_replication_slots", server.slots.len() as i64 + super::slots(view)?),
         ("max_active_replication_origins", i64::from(server.replication_origins) + count + TABLE_COPIES),
         ("max_wal_senders", i64::from(server.senders) + count + TABLE_COPIES),
         ("max_logical_replication_workers", count + 1),
         ("max_sync_workers_per_subscription", 1),
         ("max_worker_processes", count + 2),
-    ];
-    let low =
-        minimums.into_iter().filter(|(name, least)| number(server, name).is_some_and(|value| value < *least));
+    ])
+}
+
+fn parameters(view: &View<'_>, new: &Primary<'_>) -> Verdict {
+    let server = new.server;
+    let low = minimums(view, server)?
+        .into_iter()
+        .filter(|(name, least)| number(server, name).is_some_and(|value| value < *least));
     let level = setting(server, "wal_level");
     let decodes =
         level == "logical" || level == "replica" && PgVersion(new.node.major).has(Feature::DynamicWalLevel);

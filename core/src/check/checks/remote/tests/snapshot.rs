@@ -53,6 +53,16 @@ fn remarks_keep_their_severity_and_an_unknown_one_is_an_error() {
 }
 
 #[test]
+fn chosen_parameters_must_suffice_for_replication() {
+    let mut case = of_file(SNAPSHOT);
+    let name = "max_logical_replication_workers";
+    case.cluster.snapshot.as_mut().unwrap().choices.parameters.insert(name.into(), "1".into());
+    case.expect("snapshot", Error, "max_logical_replication_workers will be 1");
+    case.cluster.snapshot.as_mut().unwrap().choices.parameters.insert(name.into(), "20".into());
+    case.expect_none("snapshot");
+}
+
+#[test]
 fn an_active_operation_keeps_its_target() {
     let mut case = of_file(SNAPSHOT);
     let node = Instance { host: "shop-18.example.com".into(), port: 5432, ..Instance::default() };
