@@ -9,7 +9,7 @@ use pgleap_proto::{Code, Diagnostic};
 pub type Result<T = ()> = std::result::Result<T, Halt>;
 
 pub const CREDENTIALS_HINT: &str = "Give the user who runs pgleap-aws valid credentials: an instance profile, \
-    the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile in \"~/.aws\".";
+    the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the file that AWS_SHARED_CREDENTIALS_FILE names.";
 
 const THROTTLING: [&str; 5] = [
     "Throttling",

@@ -70,7 +70,13 @@ impl Source {
         let old = discover(named.clone()).await?;
         self.check_found(&old)?;
         check_versions(&old)?;
-        discover(Instances { target: choose_target(&old, target)?, ..named }).await
+        let both = discover(Instances { target: choose_target(&old, target)?, ..named }).await?;
+        if both.new_endpoints.is_empty() {
+            let message = format!("could not derive the new endpoint from that of \"{}\"", both.source);
+            return Err(Diagnostic::new(Code::ImportFailed, message)
+                .with_hint("Write the fleet file yourself; see docs/fleet-file.md."));
+        }
+        Ok(both)
     }
 
     /// The provider looks in the account of the credentials, and prefers an instance to a cluster with the same identifier.

@@ -239,8 +239,13 @@ fn retired_instance(operation: &Operation, resources: Resources<'_>) -> String {
         )
     } else if operation.abandoned.is_empty() {
         format!(
-            "{} is still running and billed: \"pgleap finish {cluster} --remove-old\" deletes it with {members}, and keeps a final snapshot",
-            resources.source()
+            "{} is still running and billed: \"pgleap finish {cluster} --remove-old --accept loss:uninspected:{}\" deletes it with {members}, and keeps a final snapshot",
+            resources.source(),
+            operation
+                .plan
+                .traffic_topology()
+                .map(|topology| topology.leader(Side::Old).what.name.clone())
+                .unwrap_or_default()
         )
     } else {
         format!(

@@ -181,7 +181,7 @@ async fn aurora_from_15_to_18_without_inherited_slots_and_later_removal() -> Res
 
         // The old cluster is fenced, so nothing can show that it has no other data.
         let remove =
-            ["finish", &scenario.fleet.name, "--yes", "--remove-old", "--accept", "loss:uninspected"];
+            ["finish", &scenario.fleet.name, "--yes", "--remove-old", "--accept", "loss:uninspected:o1"];
         scenario.fleet.pgleap_ok(&remove).await?;
         let groups = [format!("cluster group {SOURCE}"), format!("group {SOURCE}")];
         judge::require_released(scenario, groups.into_iter().chain([final_snapshot(scenario)?]))?;
