@@ -119,6 +119,7 @@ impl Scenario {
             UNION ALL SELECT 'event trigger ' || evtname FROM pg_event_trigger
             UNION ALL SELECT 'note of ' || objoid::regtype FROM pg_description WHERE description LIKE 'pgleap: %'
             UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap_%'
+                AND NOT (rolname LIKE '%_admin' AND oid IN (SELECT grantor FROM pg_auth_members))
             UNION ALL SELECT 'setting ' || setting FROM pg_db_role_setting, unnest(setconfig) AS setting
                 WHERE setting LIKE 'pgleap%' OR setting LIKE 'default_transaction_read_only%'
             UNION ALL SELECT 'rule ' || line_number || ' ' || auth_method FROM pg_hba_file_rules
@@ -132,13 +133,14 @@ impl Scenario {
 }
 
 /// Checks that no slot, standby, role, setting or file of a server is named after pgleap or one of its
-/// operations.
+/// operations, except the grantor that an upgrade from a snapshot needs.
 async fn has_no_name_of_pgleap(server: &Server) -> Result<()> {
     wait_for_slot_sync(server).await?;
     let sql = "SELECT string_agg(what, ', ') FROM (
         SELECT 'slot ' || slot_name FROM pg_replication_slots WHERE slot_name LIKE 'pgleap%'
         UNION ALL SELECT 'standby ' || application_name FROM pg_stat_replication WHERE application_name LIKE 'pgleap%'
         UNION ALL SELECT 'role ' || rolname FROM pg_roles WHERE rolname LIKE 'pgleap_%'
+                AND NOT (rolname LIKE '%_admin' AND oid IN (SELECT grantor FROM pg_auth_members))
         UNION ALL SELECT 'setting ' || name || ' = ' || setting FROM pg_settings WHERE setting ~ 'pgleap_[0-9a-f]{6}'
         UNION ALL SELECT 'line ' || sourceline || ' of ' || sourcefile FROM pg_file_settings WHERE setting ~ 'pgleap_[0-9a-f]{6}'
         ) AS left_over (what)";

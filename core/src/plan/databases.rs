@@ -80,6 +80,7 @@ impl Plan {
                 | Kind::CatchUp(CatchUp { slots, .. })
                 | Kind::Validate(Validate { slots, .. }) => List::Slots(slots),
                 Kind::FindPosition(find) => List::Slots(&mut find.slots),
+                Kind::CleanCopy(copy) | Kind::ResumeCopy(copy) => List::Names(&mut copy.databases),
                 Kind::CheckConversion(check) => List::Names(&mut check.databases),
                 Kind::InitCopy(copy) | Kind::CopySchema(copy) | Kind::CopyRows(copy) => {
                     List::Pairs(&mut copy.cluster.as_mut()?.databases)

@@ -23,10 +23,10 @@ pub async fn complete(session: &Session, node: &Node, snapshot: &mut Snapshot) -
         !matches!((key, value), (Key::Membership { member, .. }, Value::Membership { inherit: false, .. }) if *member == node.superuser)
     });
     omit_administration(&mut snapshot.state);
-    // The server has made the grants to a role's creator.
+    // The server has made the grants to a role's creator, and pgleap's role those that replace them after an upgrade.
     for (key, grantors) in &mut snapshot.grantors {
         if matches!(key, Key::Membership { member, .. } if creates_roles(&snapshot.state, member)) {
-            grantors.retain(|grantor| !snapshot.provided.contains(grantor));
+            grantors.retain(|grantor| snapshot.state.has_role(grantor));
         }
     }
 

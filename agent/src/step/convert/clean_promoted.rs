@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use pgleap_common::statements;
 use pgleap_host::pg::marker;
 use pgleap_postgres::sql::{self, Session, ident, literal};
-use pgleap_postgres::{identities, slots, unlogged_sequences};
+use pgleap_postgres::{identities, remote, slots, unlogged_sequences};
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CleanPromoted, CleanedOutput, Output, output};
@@ -19,6 +19,7 @@ use pgleap_system::context::Context;
 use pgleap_system::deletions::Evidence;
 use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext};
 use serde::{Deserialize, Serialize};
+use tokio_postgres::error::SqlState;
 
 use super::publish::listing;
 use crate::replication::copy::remote::instance::databases;
@@ -137,6 +138,16 @@ impl CleanPromotedStep {
     /// nowhere.
     async fn drop_subscription(&self, name: &str, database: &str) -> Result<()> {
         let session = self.connect(database).await?;
+        if session.is_remote() {
+            let sql = "SELECT pg_get_userbyid(subowner)::text FROM pg_subscription \
+                JOIN pg_database d ON d.oid = subdbid WHERE subname::text = $1 AND datname = current_database()";
+            let context = || format!("could not act as the owner of subscription \"{name}\"");
+            let owner = session.query_one(sql, &[&name]).await.with_context(context)?;
+            session
+                .batch_execute(&remote::optional(&remote::join(owner.get(0))))
+                .await
+                .with_context(context)?;
+        }
         let sub = ident(name);
         let statements = format!(
             "BEGIN; ALTER SUBSCRIPTION {sub} CONNECTION {}; ALTER SUBSCRIPTION {sub} DISABLE; \
@@ -147,6 +158,10 @@ impl CleanPromotedStep {
         dropped
             .with_context(|| {
                 format!("could not drop inherited subscription \"{name}\" in database \"{database}\"")
+            })
+            .map_err(|error| match session.is_remote() && error.has_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE) {
+                true => error.with_hint("Cancel the operation, grant the subscription's owner to pgleap's login, and start again."),
+                false => error,
             })
             .with_code(Code::InheritedObjectRemains)
     }

@@ -4,6 +4,7 @@ mod boundary;
 mod position;
 mod provider;
 mod restored;
+mod roles;
 
 use pgleap_proto::node::Node;
 

@@ -1,36 +1,27 @@
 //! Prepares a restored snapshot for the provider's upgrade, and for replication afterwards.
 
 use async_trait::async_trait;
-use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_postgres::is_providers_database;
 use pgleap_postgres::remote::role_passwords;
-use pgleap_postgres::sql::{self, ident, literal};
-use pgleap_postgres::{is_pgleaps_role, is_providers_role};
+use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CleanPromoted, Output, RestoredCopy};
 use pgleap_system::context::Context;
+use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, WithCode, WithContext, required};
-use tokio_postgres::error::SqlState;
 
+use super::roles;
 use crate::replication::copy::remote::instance;
 use crate::replication::globals;
 use crate::step::convert::clean_promoted::CleanPromotedStep;
 use crate::step::{Probe, Step};
 
-/// From PostgreSQL 16 on, `CREATEROLE` needs `ADMIN OPTION`, which `pg_upgrade` does not add. The login gets it through
-/// the role `$1`, which inherits nothing. A record of pgleap counts only if the login is its role's only member, and on
-/// RDS, a member of `rds_iam` cannot log in with a password.
-const GRANTS: &str = concat!(
-    "SELECT format('GRANT %I TO %I WITH ADMIN OPTION', rolname, CASE WHEN ",
-    is_pgleaps_role!(),
-    " THEN session_user ELSE $1::text END) FROM pg_roles WHERE oid >= 16384 AND NOT ",
-    is_providers_role!(),
-    " AND NOT pg_has_role(oid, session_user, 'MEMBER') \
-      AND pg_has_role(oid, to_regrole('rds_iam'), 'MEMBER') IS NOT TRUE"
+/// The databases that are not replicated, and that the operation copies once it is ready.
+const UNPLANNED: &str = concat!(
+    "SELECT datname::text FROM pg_database WHERE datname::text <> ALL ($1) AND datname <> 'postgres' \
+       AND (datallowconn AND NOT datistemplate OR datconnlimit = -2) AND NOT ",
+    is_providers_database!()
 );
-
-fn administrator(params: &RestoredCopy) -> String {
-    format!("{}_admin", params.tag)
-}
 
 /// Runs one of the scripts about event triggers. Templates can have them too.
 async fn in_each_database(node: &Node, tag: &str, script: &str) -> Result<()> {
@@ -55,17 +46,22 @@ impl CleanCopyStep {
         Ok(CleanPromotedStep(CleanPromoted { node: Some(self.node()?), publication: self.0.tag.clone() }))
     }
 
-    async fn keep_administration(&self, node: &Node) -> Result<()> {
-        let (session, role) = (sql::connect_any(node).await?, administrator(&self.0));
-        let context = || format!("could not grant the roles to role \"{role}\"");
-        let create = format!("CREATE ROLE {} NOINHERIT", ident(&role));
-        match session.batch_execute(&create).await {
-            Err(error) if error.code() == Some(&SqlState::DUPLICATE_OBJECT) => {}
-            created => created.with_context(context)?,
+    /// Nothing would drop such a database if the old primary does.
+    async fn drop_unplanned(&self, cx: &Context, session: &Session) -> Result<()> {
+        let rows = session.query(UNPLANNED, &[&self.0.databases]).await;
+        for row in rows.with_context(|| "could not list the databases")? {
+            let name: &str = row.get(0);
+            let drop = format!("{} {}", Statement::DropDatabase.sql(Evidence::Unused), ident(name));
+            session
+                .batch_execute(&drop)
+                .await
+                .with_context(|| format!("could not drop database \"{name}\""))?;
+            cx.report.log(
+                "pgleap",
+                format!("dropped the copy of database \"{name}\", which is not replicated yet"),
+            );
         }
-        let grants = session.query(GRANTS, &[&role]).await.with_context(context)?;
-        let grants = Vec::from_iter(grants.iter().map(|row| row.get::<_, &str>(0)));
-        session.batch_execute(&grants.join(";")).await.with_context(context)
+        Ok(())
     }
 }
 
@@ -77,14 +73,16 @@ impl Step for CleanCopyStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (node, inherited) = (self.node()?, self.inherited()?);
+        let session = sql::connect_any(&node).await?;
+        if roles::are_revoked(&session, &self.0).await? {
+            return Ok(());
+        }
         if inherited.probe(cx).await? == Probe::Ready {
             inherited.act(cx).await?;
         }
-        let [old, new] = [node.major, required(&self.0.node, "node")?.major].map(PgVersion);
-        if new.has(Feature::GrantOptions) && !old.has(Feature::GrantOptions) {
-            self.keep_administration(&node).await.with_code(Code::InheritedObjectRemains)?;
-        }
-        in_each_database(&node, &self.0.tag, include_str!("set_aside.sql")).await
+        self.drop_unplanned(cx, &session).await.with_code(Code::InheritedObjectRemains)?;
+        in_each_database(&node, &self.0.tag, include_str!("set_aside.sql")).await?;
+        roles::revoke(&session, &self.0).await
     }
 
     async fn verify(&self, cx: &Context) -> Result<Output> {
@@ -108,6 +106,7 @@ impl Step for ResumeCopyStep {
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let (node, state_dir) = (required(&self.0.node, "node")?, &cx.config.state_dir);
+        roles::grant_again(&sql::connect_any(node).await?, &self.0).await?;
         in_each_database(node, &self.0.tag, include_str!("take_back.sql")).await?;
         // The baseline takes the passwords from the file, which may have changed since the snapshot.
         globals::record_copied_state(state_dir, &cx.operation, node).await?;
@@ -120,21 +119,8 @@ impl Step for ResumeCopyStep {
         Ok(Output::default())
     }
 
-    async fn undo(&self, cx: &Context) -> Result<()> {
-        if !cx.finishing {
-            return Ok(());
-        }
-        let (session, role) =
-            (sql::connect_any(required(&self.0.node, "node")?).await?, administrator(&self.0));
-        match session.batch_execute(&format!("DROP ROLE IF EXISTS {}", ident(&role))).await {
-            Err(error) if error.code() == Some(&SqlState::DEPENDENT_OBJECTS_STILL_EXIST) => {
-                cx.report.log(
-                    "pgleap",
-                    format!("role \"{role}\" remains, because it has granted replicated memberships"),
-                );
-                Ok(())
-            }
-            dropped => dropped.with_context(|| format!("could not drop role \"{role}\"")),
-        }
+    /// The changes disappear with the instance.
+    async fn undo(&self, _: &Context) -> Result<()> {
+        Ok(())
     }
 }

@@ -69,5 +69,6 @@ fn restored(draft: &Draft<'_>) -> RestoredCopy {
         node: Some(draft.leader_node()),
         tag: draft.tag.to_owned(),
         old_major: draft.cluster.old.version,
+        databases: draft.slots.iter().map(|slot| slot.database.clone()).collect(),
     }
 }

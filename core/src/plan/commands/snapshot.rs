@@ -118,7 +118,10 @@ pub(in crate::plan) fn clean_copy(_: &Draft<'_>, _: &NewNodeSpec) -> Vec<String>
     vec![
         "# remove the inherited prepared transactions, subscriptions, slots and pgleap's publication"
             .to_owned(),
+        "# drop the databases that are not replicated yet".to_owned(),
         "# save the definitions of the event triggers, and drop them".to_owned(),
+        "# from before PostgreSQL 16 to 16 or later: save the memberships in roles, and revoke them"
+            .to_owned(),
     ]
 }
 
@@ -142,7 +145,7 @@ pub(in crate::plan) fn upgrade_instance(draft: &Draft<'_>, _: &NewNodeSpec) -> V
 }
 
 pub(in crate::plan) fn resume_copy(_: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {
-    vec!["# create the saved event triggers again".to_owned()]
+    vec!["# create the saved memberships and event triggers again".to_owned()]
 }
 
 pub(in crate::plan) fn drop_temporary(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<String> {

@@ -182,6 +182,9 @@ class Server:
         self.major, self.seed_lsn = major, "0/0"
         self.start(parameters)
         # pg_upgrade has kept the other privileges of instance.sh.
+        if major.number >= 15:
+            self.sql("GRANT pg_checkpoint TO rds_superuser")
+            self.sql("GRANT SET ON PARAMETER session_replication_role TO rds_superuser")
         if major.number >= 16:
             self.sql("GRANT pg_create_subscription TO rds_superuser WITH ADMIN OPTION")
         self.sql("ALTER DATABASE template0 ALLOW_CONNECTIONS true")

@@ -113,3 +113,53 @@ async fn prepared_transactions_roles_and_collations_are_brought_up_to_date() -> 
     })
     .await
 }
+
+/// Role `deputy` is a member of the master user.
+const ROLES: &str = "SET ROLE postgres; CREATE ROLE team; CREATE ROLE \"Lead's\" NOINHERIT; CREATE ROLE leaver IN ROLE team; \
+    CREATE ROLE stayer IN ROLE team; CREATE ROLE deputy IN ROLE postgres, team; CREATE ROLE intern IN ROLE deputy; \
+    GRANT team TO \"Lead's\", postgres WITH ADMIN OPTION; CREATE ROLE early; \
+    ALTER DATABASE postgres SET default_transaction_isolation = serializable";
+const MEMBERSHIPS: &str = "SELECT string_agg(concat_ws(' ', m.rolname, r.rolname, pg_has_role(m.oid, r.oid, 'USAGE')), ', ' \
+    ORDER BY m.rolname, r.rolname) FROM pg_roles r, pg_roles m \
+    WHERE r.rolname IN ('team', 'deputy', 'postgres') AND m.rolname !~ '^(pg|rds)' AND pg_has_role(m.oid, r.oid, 'MEMBER')";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roles_stay_manageable_and_dropped_databases_stay_away() -> Result<()> {
+    let mut options = from_snapshot(RdsOptions::of(Service::Rds), "18", 1);
+    options.fleet.old.version = "14".into();
+    run(options, async |scenario| {
+        let (rds, [old, new]) = (scenario.fleet.rds()?, [Side::Old, Side::New].map(|side| scenario.leader(side)));
+        old.execute("postgres", ROLES).await?;
+        old.execute("postgres", "CREATE DATABASE archive OWNER app").await?;
+        old.execute("postgres", "ALTER DATABASE archive SET default_transaction_read_only = on").await?;
+        rds.order(Order::Holds(&["upgrading"]))?;
+        let create = old.execute("postgres", "CREATE DATABASE brief OWNER app");
+        start_and_interrupt(scenario, "convert.take_snapshot", create).await?;
+        eventually("the upgrade", LIMIT, || async { Ok(rds.account()?.held.pop()) }).await?;
+        old.execute("postgres", "DROP DATABASE brief").await?;
+        old.execute("postgres", "SET ROLE postgres; DROP ROLE early").await?;
+        rds.order(Order::Holds(&[]))?;
+        scenario.fleet.wait_done(LIMIT).await?;
+
+        old.execute("postgres", "REVOKE team FROM leaver, postgres; REVOKE deputy FROM intern").await?;
+        for _ in 0..3 {
+            scenario.switch().await?;
+        }
+        let kept = "SELECT bool_or(admin_option) FROM pg_auth_members WHERE member = '\"Lead''s\"'::regrole";
+        ensure!(new.value("postgres", kept).await?.as_deref() == Some("t"), "ADMIN OPTION is lost");
+        let brief = new.value("postgres", "SELECT 1 FROM pg_database WHERE datname = 'brief'").await?;
+        ensure!(brief.is_none(), "the dropped database is back");
+        scenario.finish().await?;
+
+        new.execute("postgres", "SET ROLE postgres; ALTER ROLE app CONNECTION LIMIT 90; DROP ROLE leaver").await?;
+        new.execute("postgres", "SET ROLE postgres; REVOKE team FROM stayer").await?;
+        let found = new.value("postgres", MEMBERSHIPS).await?.unwrap_or_default();
+        // The master user keeps a membership without privileges.
+        let expected = "Lead's team f, deputy deputy t, deputy postgres t, deputy team t, postgres postgres t, \
+            postgres team f, team team t";
+        ensure!(found == expected, "{found}");
+        new.execute("postgres", "ALTER DATABASE archive RESET ALL").await?;
+        scenario.nothing_is_left(Side::New).await
+    })
+    .await
+}
