@@ -44,8 +44,8 @@ pub(crate) async fn wait_until_applied(
         if found.is_empty() {
             return Ok(());
         }
-        // Whether a slow subscriber catches up shows only with time; every other certain problem fails at once.
-        let lasts = |problem: &Problem| problem.certain && problem.kind != Kind::Slow;
+        let is_recent = Duration::from_millis(seen.sample_age_ms) <= waited;
+        let lasts = |problem: &Problem| problem.certain && is_lasting(problem.kind, is_recent);
         if found.iter().any(lasts) {
             found.retain(lasts);
             return Err(found);
@@ -54,6 +54,16 @@ pub(crate) async fn wait_until_applied(
             return Err(found);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether waiting is useless. `is_recent`: the sample was taken during the wait.
+fn is_lasting(kind: Kind, is_recent: bool) -> bool {
+    match kind {
+        Kind::Slow => false,
+        // An older sample may be from the last switchover, before it enabled the subscription.
+        Kind::Disabled => is_recent,
+        _ => true,
     }
 }
 
@@ -95,4 +105,17 @@ pub(crate) async fn observe_with(
         client.observe(request).await.ok().map(Response::into_inner)
     };
     tokio::time::timeout(limit, ask).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_recent_sample_proves_that_a_subscription_is_disabled() {
+        let lasts = |kind| [false, true].map(|is_recent| is_lasting(kind, is_recent));
+        assert_eq!(lasts(Kind::Disabled), [false, true]);
+        assert_eq!(lasts(Kind::Failing), [true, true]);
+        assert_eq!(lasts(Kind::Slow), [false, false]);
+    }
 }
