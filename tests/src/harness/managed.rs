@@ -26,9 +26,6 @@ pub async fn create(
     let (primary, replicas) = nodes.split_first().context("no nodes")?;
     let library = format!("{libraries}/{version}.so");
     let arguments = [
-        format!("MASTER_PASSWORD={}", ROLE_PASSWORD.replace('\'', "''")),
-        format!("LOGIN_PASSWORD={}", ROLE_PASSWORD.replace('\'', "''")),
-        "bash".to_owned(),
         "-c".to_owned(),
         include_str!("../managed/instance.sh").to_owned(),
         "instance.sh".to_owned(),
@@ -39,7 +36,15 @@ pub async fn create(
         primary.port.to_string(),
         base.join("provider").display().to_string(),
     ];
-    base.run("/usr/bin/env", &arguments.each_ref().map(String::as_str)).await?;
+    // Other scenarios search the arguments of all processes for the password.
+    let (password, mut command) = (ROLE_PASSWORD.replace('\'', "''"), base.command("/bin/bash"));
+    command.args(arguments).envs([("MASTER_PASSWORD", &password), ("LOGIN_PASSWORD", &password)]);
+    let output = tokio::process::Command::from(command).kill_on_drop(true).output().await?;
+    anyhow::ensure!(
+        output.status.success(),
+        "instance.sh failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let mut settings = settings.to_vec();
     for (_, value) in settings.iter_mut().filter(|(name, _)| name == "shared_preload_libraries") {
         *value = format!("{library},{value}");
