@@ -32,7 +32,7 @@ enum Command {
     Show,
     /// Query Patroni, PostgreSQL or the RDS API, and print the cluster's section of a fleet file for
     /// review. Needs no coordinator and changes nothing
-    Import(Import),
+    Import(Box<Import>),
 }
 
 impl Fleet {
