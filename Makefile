@@ -45,7 +45,7 @@ setup-servers:
 	tests/setup/servers.sh 15 18
 
 setup-oldest-major:
-	tests/setup/servers.sh 11
+	tests/setup/servers.sh 10 11
 
 setup-newest-major:
 	tests/setup/servers.sh 19
@@ -57,7 +57,7 @@ setup-metrics:
 	tests/setup/packages.sh prometheus
 
 setup-versions:
-	tests/setup/servers.sh 11 12 13 14 16 17 17-older 19
+	tests/setup/servers.sh 10 11 12 13 14 16 17 17-older 19
 
 setup-managed: setup-compiler
 	tests/setup/servers.sh 11 14 15 18

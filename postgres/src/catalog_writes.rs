@@ -32,11 +32,11 @@ pub(crate) const PUT_LABEL: &str = "WITH changed AS (UPDATE pg_shseclabel SET la
 
 /// Sets the records whose keys start with `$1` to an empty string.
 pub(crate) const CLEAR_LABELS: &str =
-    "UPDATE pg_shseclabel SET label = '\"\"' WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
+    "UPDATE pg_shseclabel SET label = '\"\"' WHERE classoid = 0 AND strpos(provider, 'pgleap ' || $1) = 1";
 
 /// Removes the records whose keys start with `$1`.
 pub(crate) const REMOVE_LABELS: &str =
-    "DELETE FROM pg_shseclabel WHERE classoid = 0 AND starts_with(provider, 'pgleap ' || $1)";
+    "DELETE FROM pg_shseclabel WHERE classoid = 0 AND strpos(provider, 'pgleap ' || $1) = 1";
 
 /// Adds the pages `$3`, with the numbers `$2`, to large object `$1`.
 pub(crate) const APPEND_PAGES: &str =

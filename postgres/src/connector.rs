@@ -40,8 +40,6 @@ fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static 
         ("search_path", ""),
         // pgleap's own DDL is not replicated.
         ("pgleap.local", "on"),
-        // Compiling a statement about the catalogs takes longer than running it.
-        ("jit", "off"),
         ("statement_timeout", "0"),
         ("lock_timeout", "0"),
         ("idle_in_transaction_session_timeout", "0"),
@@ -52,6 +50,8 @@ fn settings(version: PgVersion) -> impl Iterator<Item = (&'static str, &'static 
         ("synchronous_commit", "local"),
     ];
     all.into_iter()
+        // Compiling a statement about the catalogs takes longer than running it.
+        .chain(version.has(Feature::Jit).then_some(("jit", "off")))
         .chain(version.has(Feature::IdleSessionTimeout).then_some(("idle_session_timeout", "0")))
         .chain(version.has(Feature::TransactionTimeout).then_some(("transaction_timeout", "0")))
 }

@@ -13,6 +13,8 @@ use super::sql::Session;
 const MIN_LEAD: u32 = 10_000;
 /// The most values of each counter that one statement consumes. That takes about a second.
 const MAX_STEP: u32 = 100_000;
+/// The most transactions in one query, where a function cannot end them.
+const MAX_TRANSACTIONS: u64 = 2_000;
 /// A new remote node starts at zero, and could need days. Each of its OIDs also leaves dead rows in the catalogs.
 const MAX_REMOTE_DEFICIT: Counters = Counters { xid: 100_000_000, oid: 5_000_000 };
 
@@ -25,15 +27,24 @@ fn has_nextoid(session: &Session) -> bool {
     session.version().has(Feature::OidColumns) && !session.is_remote()
 }
 
+/// PL/pgSQL that runs a statement and rolls it back.
+fn rolled_back(session: &Session, statement: &str) -> String {
+    if session.version().has(Feature::Procedures) {
+        return format!("{statement}; ROLLBACK");
+    }
+    format!("BEGIN {statement}; RAISE SQLSTATE 'PGLER'; EXCEPTION WHEN SQLSTATE 'PGLER' THEN NULL; END")
+}
+
 /// `None`: the server is a standby.
 pub async fn read(session: &Session) -> Result<Option<Counters>> {
     let context = || "could not read the next transaction ID";
     let oid = if has_nextoid(session) {
         NEXT_OID
     } else {
+        let write = rolled_back(session, &format!("id := {NEXT_OID_BY_WRITING}"));
         let consume = format!(
-            "DO $$ DECLARE id oid; BEGIN IF pg_is_in_recovery() THEN RETURN; END IF; id := {NEXT_OID_BY_WRITING}; \
-             ROLLBACK; PERFORM set_config('pgleap.oid', id::text, false); END $$"
+            "DO $$ DECLARE id oid; BEGIN IF pg_is_in_recovery() THEN RETURN; END IF; {write}; \
+             PERFORM set_config('pgleap.oid', id::text, false); END $$"
         );
         session.batch_execute(&consume).await.with_context(context)?;
         "current_setting('pgleap.oid', true)::oid"
@@ -88,13 +99,27 @@ pub fn attainable(session: &Session, own: Counters, mut goal: Counters) -> Count
 pub async fn advance(session: &Session, own: Counters, goal: Counters) -> Result<Counters> {
     let xid = goal.xid.min(own.xid + u64::from(MAX_STEP));
     let oids = oid_deficit(own.oid, goal.oid).min(MAX_STEP);
-    let consume = format!(
-        "DO $$ BEGIN PERFORM {} FROM pg_catalog.generate_series(1, {oids}); ROLLBACK; \
-         WHILE pg_catalog.txid_current() < '{xid}' LOOP ROLLBACK; END LOOP; END $$",
-        if has_nextoid(session) { NEXT_OID } else { NEXT_OID_BY_WRITING }
-    );
-    session.batch_execute(&consume).await.with_context(|| "could not advance the next transaction ID")?;
-    of_primary(session).await
+    let next_oid = if has_nextoid(session) { NEXT_OID } else { NEXT_OID_BY_WRITING };
+    let write =
+        rolled_back(session, &format!("PERFORM {next_oid} FROM pg_catalog.generate_series(1, {oids})"));
+    let context = || "could not advance the next transaction ID";
+    if session.version().has(Feature::Procedures) {
+        let consume = format!(
+            "DO $$ BEGIN {write}; WHILE pg_catalog.txid_current() < '{xid}' LOOP ROLLBACK; END LOOP; END $$"
+        );
+        session.batch_execute(&consume).await.with_context(context)?;
+        return of_primary(session).await;
+    }
+    session.batch_execute(&format!("DO $$ BEGIN {write}; END $$")).await.with_context(context)?;
+    loop {
+        let reached = of_primary(session).await?;
+        let left = xid.saturating_sub(reached.xid).min(MAX_TRANSACTIONS);
+        if left == 0 {
+            return Ok(reached);
+        }
+        let consume = "BEGIN; SELECT pg_catalog.txid_current(); ROLLBACK;".repeat(left as usize);
+        session.batch_execute(&consume).await.with_context(context)?;
+    }
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ WITH RECURSIVE tables AS (
     coalesce(bool_or(i.indisreplident AND i.indimmediate), false) AS is_identity,
     coalesce(bool_or(i.indisprimary AND NOT i.indimmediate), false) AS is_deferrable,
     min((SELECT min(a.attname::text) FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND @attgenerated(a) <> ''
-      AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
+      AND a.attnum = ANY ((i.indkey::int2[])[0:@indnkeyatts(i) - 1])))
       FILTER (WHERE i.indimmediate AND CASE c.relreplident WHEN 'i' THEN i.indisreplident \
         ELSE i.indisprimary END) AS generated
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -136,7 +136,7 @@ SELECT format('%I.%I: ', c.nspname, c.relname) || CASE
            'pgleap_identity_' || c.oid, c.nspname, c.relname, (
              SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY array_position(i.indkey::int2[], a.attnum))
              FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
-               AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])
+               AND a.attnum = ANY ((i.indkey::int2[])[0:@indnkeyatts(i) - 1])
              WHERE i.indrelid = c.oid AND i.indisprimary))
          WHEN t.col IS NULL THEN format('ALTER TABLE %I.%I REPLICA IDENTITY FULL;', c.nspname, c.relname)
          WHEN EXISTS (SELECT FROM pg_catalog.pg_inherits WHERE inhparent = c.oid)
@@ -157,8 +157,8 @@ LEFT JOIN LATERAL (
     AND i.indexprs IS NULL
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a \
       WHERE a.attrelid = c.oid AND (@attgenerated(a) <> '' OR NOT a.attnotnull)
-      AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
-  ORDER BY i.indisprimary DESC, i.indnkeyatts, x.relname LIMIT 1) k ON true
+      AND a.attnum = ANY ((i.indkey::int2[])[0:@indnkeyatts(i) - 1]))
+  ORDER BY i.indisprimary DESC, @indnkeyatts(i), x.relname LIMIT 1) k ON true
 WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd' THEN NOT c.is_primary \
   WHEN 'i' THEN NOT c.is_identity
   ELSE t.col IS NOT NULL AND NOT c.is_primary END

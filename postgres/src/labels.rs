@@ -17,13 +17,13 @@ pub const ROLE_PREFIX: &str = "pgleap_record_";
 const IN_ROLES: &str = "SELECT split_part(description, chr(10), 1) AS key, \
       split_part(description, chr(10), 2) AS value \
     FROM pg_roles r JOIN pg_shdescription ON objoid = r.oid AND classoid = 'pg_authid'::regclass \
-    WHERE starts_with(rolname, 'pgleap_record_') AND (current_setting('server_version_num')::int < 160000 \
+    WHERE rolname ~ '^pgleap_record_' AND (current_setting('server_version_num')::int < 160000 \
       OR NOT EXISTS (SELECT FROM pg_auth_members WHERE roleid = r.oid AND pg_get_userbyid(member) <> session_user))";
 
 /// A query for the `key` and the JSON `value` of all records.
 pub fn query(session: &Session) -> &'static str {
     let in_labels = "SELECT substr(provider, 8) AS key, label AS value FROM pg_shseclabel \
-        WHERE objoid = 0 AND classoid = 0 AND starts_with(provider, 'pgleap ')";
+        WHERE objoid = 0 AND classoid = 0 AND provider LIKE 'pgleap %'";
     if session.is_remote() { IN_ROLES } else { in_labels }
 }
 
@@ -32,7 +32,7 @@ fn role(key: &str) -> String {
 }
 
 async fn keys(session: &Session, prefix: &str) -> Result<Vec<String>> {
-    let sql = format!("SELECT key FROM ({}) AS record WHERE starts_with(key, $1)", query(session));
+    let sql = format!("SELECT key FROM ({}) AS record WHERE strpos(key, $1) = 1", query(session));
     let rows = session.fetch(&sql, &[&prefix]).await.with_context(|| "could not list pgleap's records")?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 
+use pgleap_common::pg_version::Feature;
 use pgleap_proto::handover::{MAX_LARGE_OBJECT_BYTES, MAX_LARGE_OBJECTS};
 use pgleap_proto::traffic::{LargeObject, LargeObjectPart};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use tokio_postgres::Row;
 
 use super::catalog_writes;
 use super::encoding::Charset;
@@ -24,15 +24,15 @@ macro_rules! objects {
 /// Every write changes the `xmin` of a row, and freezing does not.
 macro_rules! version {
     () => {
-        "hashtextextended(concat_ws(' ', m.xmin, d.xmin, \
-         (SELECT sum(hashtextextended(p.xmin::text, pageno)) FROM pg_largeobject p WHERE loid = m.oid)), 0)"
+        "@hash(concat_ws(' ', m.xmin, d.xmin, \
+         (SELECT sum(@hash(concat(p.xmin, ' ', pageno))) FROM pg_largeobject p WHERE loid = m.oid)))"
     };
 }
 
 const DESCRIBE: &str = concat!(
     "SELECT m.oid, ",
     version!(),
-    ", coalesce((SELECT string_agg(int4send(pageno) || sha256(data), '' ORDER BY pageno) \
+    ", coalesce((SELECT string_agg(int4send(pageno) || @sha256(data), '' ORDER BY pageno) \
          FROM pg_largeobject p WHERE loid = m.oid), ''), attributes",
     objects!(),
     ", LATERAL (SELECT jsonb_build_object('owner', pg_get_userbyid(lomowner), 'comment', description, 'grants', ARRAY( \
@@ -52,9 +52,10 @@ const PUT_PAGES: &str = "SELECT count(lo_put($1, pageno * current_setting('block
     FROM unnest($2::int[], $3::bytea[]) AS p(pageno, data)";
 
 /// Only a superuser can read `pg_largeobject`.
-fn readable(session: &Session, sql: &str) -> String {
+fn readable(session: &Session, template: &'static str) -> String {
+    let sql = session.expand(template);
     if !session.is_remote() {
-        return sql.to_owned();
+        return sql;
     }
     sql.replace("pg_largeobject p", &READABLE_PAGES.replace("{first}", "0"))
 }
@@ -97,13 +98,35 @@ pub async fn describe(session: &Session, oids: &[u32]) -> Result<Vec<LargeObject
         .fetch(&readable(session, DESCRIBE), &[&oids])
         .await
         .with_context(|| "could not read large objects")?;
-    let object = |row: &Row| LargeObject {
-        oid: row.get(0),
-        version: row.get(1),
-        digest: digest(row.get(3), row.get(2)),
-        attributes: row.get(3),
-    };
-    Ok(rows.iter().map(object).collect())
+    let mut objects = Vec::with_capacity(rows.len());
+    for row in rows {
+        let (oid, attributes): (u32, String) = (row.get(0), row.get(3));
+        let pages = match session.version().has(Feature::Sha256) {
+            true => row.get(2),
+            false => hash_pages(session, oid).await?,
+        };
+        objects.push(LargeObject {
+            oid,
+            version: row.get(1),
+            digest: digest(&attributes, &pages),
+            attributes,
+        });
+    }
+    Ok(objects)
+}
+
+/// What [`DESCRIBE`] returns for the pages of an object, for a server that cannot compute it.
+async fn hash_pages(session: &Session, oid: u32) -> Result<Vec<u8>> {
+    let (mut hashes, mut after) = (Vec::new(), -1);
+    loop {
+        let part = pages_after(session, oid, after).await?;
+        for (number, page) in part.page_numbers.iter().zip(&part.pages) {
+            hashes.extend(number.to_be_bytes());
+            hashes.extend(Sha256::digest(page));
+        }
+        let Some(last) = part.page_numbers.last() else { return Ok(hashes) };
+        after = *last;
+    }
 }
 
 /// The attributes count in UTF-8, because the clusters' encodings may differ. A byte without a character counts as

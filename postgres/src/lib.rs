@@ -1,6 +1,7 @@
 //! A PostgreSQL [`Server`], and what pgleap does with it by SQL.
 
 mod authentication;
+pub mod batches;
 pub mod catalog_writes;
 pub mod collations;
 mod connector;
@@ -29,6 +30,7 @@ mod socket;
 pub mod sql;
 pub mod subscription_owner;
 pub mod subscriptions;
+pub mod truncates;
 pub mod unlogged;
 pub mod unlogged_sequences;
 pub mod unread;

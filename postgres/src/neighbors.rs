@@ -18,7 +18,7 @@ use super::sql::{self, Session};
 /// program's default. A session that polls is recognized by its last statement.
 const CONSUMERS: &str = "SELECT slot_name::text, database::text, plugin::text, to_jsonb(s) @> '{\"two_phase\": true}', \
       to_jsonb(s) @> '{\"failover\": true}', coalesce(a.pid, 0), confirmed_flush_lsn::text AS lsn, \
-      CASE WHEN plugin = 'pgoutput' AND a.query ^@ 'START_REPLICATION' THEN a.query ELSE '' END, \
+      CASE WHEN plugin = 'pgoutput' AND a.query LIKE 'START_REPLICATION%' THEN a.query ELSE '' END, \
       ARRAY(SELECT o.pid FROM pg_stat_get_activity(NULL) o JOIN pg_roles r ON r.oid = o.usesysid \
         WHERE o.datid = s.datoid AND o.backend_type = 'client backend' AND (r.rolreplication OR r.rolsuper) \
           AND o.application_name <> 'pgleap' AND CASE WHEN a.pid IS NULL \
@@ -28,8 +28,8 @@ const CONSUMERS: &str = "SELECT slot_name::text, database::text, plugin::text, t
           ELSE o.usesysid = a.usesysid AND o.client_addr IS NOT DISTINCT FROM a.client_addr \
             AND o.application_name NOT IN ('', 'psql', 'PostgreSQL JDBC Driver') \
             AND (o.application_name IN (a.application_name, slot_name::text) \
-              OR o.application_name ^@ 'Debezium ' AND a.application_name ^@ 'Debezium ') END ORDER BY 1), \
-      coalesce(a.application_name ^@ 'Debezium ', false) \
+              OR o.application_name LIKE 'Debezium %' AND a.application_name LIKE 'Debezium %') END ORDER BY 1), \
+      coalesce(a.application_name LIKE 'Debezium %', false) \
     FROM pg_replication_slots s LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.backend_type = 'walsender' \
     WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^(pgleap_|pg_[0-9]+_sync_)' ORDER BY 1";
 

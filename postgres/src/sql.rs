@@ -267,7 +267,7 @@ pub async fn with_copies(node: &Node, databases: &[String], prefix: &str) -> Res
             session => session?,
         };
         let schemas =
-            session.execute("SELECT FROM pg_namespace WHERE starts_with(nspname, $1)", &[&prefix]).await;
+            session.execute("SELECT FROM pg_namespace WHERE strpos(nspname, $1) = 1", &[&prefix]).await;
         found.extend((schemas.with_context(context)? > 0).then(|| row.get(0)));
     }
     Ok(found)

@@ -22,13 +22,13 @@ const OF_OTHERS: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_d
 /// The abbreviation of `false` marks the setting as pgleap's, here and in `globals/read.sql`.
 const LET_LOGIN_WRITE: &str = "DO $$ BEGIN \
     IF NOT EXISTS (SELECT FROM pg_roles, unnest(rolconfig) AS setting \
-      WHERE rolname = session_user AND starts_with(setting, 'default_transaction_read_only=')) \
+      WHERE rolname = session_user AND setting ~ '^default_transaction_read_only=') \
     THEN ALTER ROLE SESSION_USER SET default_transaction_read_only = 'fal'; END IF; END $$";
 
 const RESET_LOGIN: &str = "DO $$ BEGIN \
     IF EXISTS (SELECT FROM pg_roles \
         WHERE rolname = session_user AND 'default_transaction_read_only=fal' = ANY (rolconfig)) \
-      AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE starts_with(subname, 'pgleap_')) \
+      AND NOT EXISTS (SELECT FROM pg_stat_subscription WHERE subname ~ '^pgleap_') \
     THEN ALTER ROLE SESSION_USER RESET default_transaction_read_only; END IF; END $$";
 
 /// Undoes [`create`] on a remote node that has no subscription of pgleap any more.

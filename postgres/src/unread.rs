@@ -51,7 +51,7 @@ const IN_TEST_DECODING: &str = r"SELECT EXISTS (SELECT
   WHERE encode(substring(data FOR 200), 'escape')
     !~ '^(BEGIN |COMMIT |message: transactional: . prefix: pgleap, sz: |table pgleap_[0-9a-f]{6}\w*\.\w+: )')";
 
-/// Reads a temporary copy of a slot, which leaves the slot free for its consumer. PostgreSQL 11 has no copies.
+/// Reads a temporary copy of a slot, which leaves the slot free for its consumer. Before PostgreSQL 12, it reads the slot itself.
 pub struct Probe {
     session: Session,
     slot: String,
@@ -68,7 +68,7 @@ impl Probe {
         }
         // No value fails to convert to SQL_ASCII. `NAMES` needs plain index scans, and their statistics.
         let settings = format!(
-            "SET client_encoding = SQL_ASCII; SET statement_timeout = {}; SET track_counts = on; SET jit = off; \
+            "SET client_encoding = SQL_ASCII; SET statement_timeout = {}; SET track_counts = on; \
              SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_indexscan = on",
             timeout.as_millis().max(1)
         );
@@ -109,7 +109,7 @@ impl Probe {
             literal(&self.slot)
         } else {
             return Err(StepError::new(Code::HandoverFailed, context(&self.slot))
-                .with_detail("PostgreSQL 11 cannot read a slot with another plugin."));
+                .with_detail("Before PostgreSQL 12, a slot cannot be read with another plugin."));
         };
         let sql = sql.replace("{slot}", &slot).replace("{publications}", PUBLICATIONS);
         let found = self.session.query_one(&sql, &[&end.to_string()]).await;
@@ -133,6 +133,9 @@ impl Probe {
 
     /// Keeps later calls from reading the WAL again in which [`Probe::has_unread`] has found nothing.
     pub async fn skip_to(&self, end: Lsn) -> Result<()> {
+        if !self.session.version().has(Feature::SlotCopies) {
+            return Ok(());
+        }
         let (copy, advance) =
             (SlotName::Session(Purpose::Check).sql(), Statement::AdvanceSlot.sql(Evidence::Scratch));
         let sql = format!(

@@ -43,6 +43,8 @@ pub enum Statement {
     DropSlot,
     /// A function of the name and the position.
     AdvanceSlot,
+    /// The same for PostgreSQL 10. It also takes a limit and the plugin's options, and returns the changes.
+    ConsumeSlot,
 }
 
 impl Statement {
@@ -57,6 +59,7 @@ impl Statement {
             Statement::UnlinkLargeObject => "lo_unlink",
             Statement::DropSlot => "pg_drop_replication_slot",
             Statement::AdvanceSlot => "pg_replication_slot_advance",
+            Statement::ConsumeSlot => "pg_logical_slot_get_binary_changes",
         }
     }
 }

@@ -46,7 +46,7 @@ for spec in "$@"; do
         provide PGLEAP_VIP_MANAGER "$program" "$program"
     elif bin=$(./postgres.sh "$spec"); then
         provide "PGLEAP_PG${name/-/_}_BIN" "$bin" "$bin/postgres"
-    elif [[ $spec =~ ^(11|12|14|17-older|19)$ ]]; then
+    elif [[ $spec =~ ^(10|11|12|14|17-older|19)$ ]]; then
         # No stable Debian suite has these.
         say "could not install PostgreSQL $spec: the tests that need it will be skipped"
     else

@@ -84,7 +84,7 @@ DECLARE one record; found text; whole text := '';
 BEGIN
     FOR one IN SELECT c.oid::regclass AS name FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE c.relkind = 'r' AND n.nspname ~ '^app[0-9]+$' ORDER BY n.nspname, c.relname LOOP
-        EXECUTE format('SELECT count(*) || '' '' || coalesce(sum(hashtextextended(t::text, 0)), 0) FROM %s t', one.name) INTO found;
+        EXECUTE format('SELECT count(*) || '' '' || coalesce(sum((''x'' || left(md5(t::text), 16))::bit(64)::bigint), 0) FROM %s t', one.name) INTO found;
         whole := whole || one.name || ' ' || found || E'\n';
     END LOOP;
     RETURN whole;
@@ -120,7 +120,7 @@ BEGIN
     UPDATE stock SET amount = stock.amount + added.sum FROM (SELECT item, sum(amount) FROM made GROUP BY item) added WHERE added.item = stock.item;
     RETURN NULL;
 END $$;
-CREATE TRIGGER counted AFTER INSERT ON moves REFERENCING NEW TABLE AS made FOR EACH STATEMENT EXECUTE FUNCTION count_moves();
+CREATE TRIGGER counted AFTER INSERT ON moves REFERENCING NEW TABLE AS made FOR EACH STATEMENT EXECUTE PROCEDURE count_moves();
 CREATE TABLE pages (id int PRIMARY KEY, above int REFERENCES pages DEFERRABLE INITIALLY DEFERRED, title text, body text);
 CREATE TABLE tags (page int REFERENCES pages ON DELETE CASCADE, name varchar(40) NOT NULL);
 CREATE TABLE visits (at timestamptz, page int, who inet);

@@ -287,8 +287,9 @@ impl Scenario {
                 "shop.animals",
                 "shop.bookings",
             ] {
-                let sql =
-                    format!("SELECT count(*) || ' ' || sum(hashtextextended(t::text, 0)) FROM {table} t");
+                let sql = format!(
+                    "SELECT count(*) || ' ' || sum(('x' || left(md5(t::text), 16))::bit(64)::bigint) FROM {table} t"
+                );
                 let (old, new) = (primary.value(database, &sql).await?, leader.value(database, &sql).await?);
                 ensure!(old == new && old.is_some(), "{database} {table}: {old:?} became {new:?}");
             }

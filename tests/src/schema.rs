@@ -140,7 +140,7 @@ const AROUND: &str = r#"
         'SELECT count(*) FROM shop.orders WHERE customer = who';
     CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS
         $$BEGIN new.seen := coalesce(new.seen, false); RETURN new; END$$;
-    CREATE TRIGGER touch BEFORE INSERT OR UPDATE ON notes FOR EACH ROW EXECUTE FUNCTION touch();
+    CREATE TRIGGER touch BEFORE INSERT OR UPDATE ON notes FOR EACH ROW EXECUTE PROCEDURE touch();
     CREATE RULE keep AS ON DELETE TO empty DO INSTEAD NOTHING;
     ALTER TABLE customers ENABLE ROW LEVEL SECURITY;
     CREATE POLICY adults ON customers FOR SELECT TO reader USING (born < '2008-01-01');

@@ -153,7 +153,7 @@ fn server_certificate(path: &Path) -> Option<ServerCertificate> {
 const ROLE: &str = "WITH RECURSIVE up(oid) AS (SELECT oid FROM pg_roles WHERE rolname::text = $1 \
       UNION SELECT m.roleid FROM up JOIN pg_auth_members m ON m.member = up.oid) \
     SELECT ARRAY(SELECT pg_get_userbyid(oid)::text FROM up), \
-      CASE WHEN rolpassword IS NULL THEN '' WHEN starts_with(rolpassword, 'md5') THEN 'md5' ELSE 'scram-sha-256' END \
+      CASE WHEN rolpassword IS NULL THEN '' WHEN rolpassword LIKE 'md5%' THEN 'md5' ELSE 'scram-sha-256' END \
     FROM pg_authid WHERE rolname::text = $1 AND rolcanlogin AND EXISTS (SELECT FROM pg_database \
       WHERE datname::text = $2)";
 

@@ -40,7 +40,7 @@ async fn slots(session: &sql::Session) -> Result<Vec<SlotPosition>> {
                 pgleap_common::wal_status!(),
                 " AS wal_status \
              FROM pg_catalog.pg_replication_slots s \
-             WHERE slot_type = 'logical' AND starts_with(slot_name::text, $1) ORDER BY 2"
+             WHERE slot_type = 'logical' AND strpos(slot_name::text, $1) = 1 ORDER BY 2"
             ),
             &[&PREFIX],
         )
@@ -68,7 +68,7 @@ async fn origins(session: &sql::Session, node: &Node) -> Result<Vec<OriginPositi
                 "SELECT s.subname::text, d.datname::text, o.remote_lsn::text AS remote, s.subenabled \
              FROM pg_subscription s JOIN pg_catalog.pg_database d ON d.oid = s.subdbid \
              LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
-             WHERE starts_with(s.subname::text, $1) ORDER BY 2",
+             WHERE strpos(s.subname::text, $1) = 1 ORDER BY 2",
             ),
             &[&PREFIX],
         )

@@ -29,7 +29,7 @@ pub(super) async fn run(request: BlockersRequest) -> Result<BlockersReply> {
                FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
                AND NOT (application_name = 'pgleap' AND (client_addr IS NULL OR $4 AND usename = session_user \
                  OR EXISTS (SELECT \
-                 FROM pg_replication_slots WHERE active_pid = pid AND starts_with(slot_name::text, 'pgleap_')))) \
+                 FROM pg_replication_slots WHERE active_pid = pid AND slot_name::text ~ '^pgleap_'))) \
                AND NOT ($4 AND usesysid IN (SELECT oid FROM pg_roles WHERE rolsuper)) \
                AND (pid = ANY ($1::int[]) OR ($3 OR cardinality($1::int[]) = 0) AND xact_start IS NOT NULL \
                     AND application_name NOT IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) \

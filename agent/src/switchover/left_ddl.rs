@@ -32,7 +32,7 @@ impl LeftDdl {
         let notice = literal(NOTICE_PREFIX);
         let sql = format!(
             "SELECT tag FROM {table} WHERE {IS_LEFT} AND (tag <> '{COMPARE}' OR facts ? 'blocks') \
-             AND NOT starts_with(outcome, {notice}) \
+             AND strpos(outcome, {notice}) <> 1 \
              AND (NOT $1 OR {IS_INCOMPLETE}) ORDER BY at LIMIT 1"
         );
         Ok(LeftDdl(Some(database.session.prepare(&sql).await.with_context(|| context(database))?)))

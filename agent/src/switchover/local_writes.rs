@@ -31,7 +31,7 @@ macro_rules! other_origins {
     () => {
         "pg_replication_origin WHERE roname !~ '^(pgleap_|repair$)' \
          AND NOT EXISTS (SELECT FROM pg_stat_subscription \
-           WHERE subname ~ '^pgleap_' AND roname || '_' ^@ ('pg_' || subid || '_'))"
+           WHERE subname ~ '^pgleap_' AND roname ~ ('^pg_' || subid || '(_|$)'))"
     };
 }
 pub(super) use other_origins;

@@ -8,6 +8,7 @@ use pgleap_common::units::count;
 use pgleap_host::fence::{self, Fence, schedulers};
 use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_postgres::sql::ident;
+use pgleap_postgres::truncates;
 use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
@@ -360,6 +361,7 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     let mut notes = fence.apply(session, TERMINATE_TIMEOUT).await?.notes;
     schedulers::refuse(node, session).await?;
     check_none_prepared(&view, session).await?;
+    check_truncates(&view, &sessions).await?;
     handover::release(node, session).await?;
     notes.extend(resume_stopped_subscriptions(&view, &sessions).await?);
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))
@@ -598,4 +600,20 @@ async fn wait_for_lag(target: &mut Target, limit: &mut LagLimit, wait_ms: u64) -
             .with_hint("Retry the switchover when the node has caught up, or raise max_lag_bytes."));
         }
     }
+}
+
+/// Refuses if the target could not replicate a `TRUNCATE` back. Its agent keeps trying to add the trigger.
+async fn check_truncates(view: &View, sessions: &Sessions) -> Result<()> {
+    for database in &sessions.0 {
+        if let Some(table) = truncates::missing(&database.session, &view.cluster.tag).await? {
+            let message = format!(
+                "table {table} in database \"{}\" of node {} has no trigger to replicate TRUNCATE yet",
+                database.facts.database,
+                view.node().name
+            );
+            let error = StepError::unspecified(message).with_detail("VACUUM or DDL has locked it.");
+            return Err(retriable(error));
+        }
+    }
+    Ok(())
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::pg_version::Feature;
 use pgleap_host::fence;
 use pgleap_postgres::slots::{self, Slot};
 use pgleap_postgres::sql::{self, Session, ident};
@@ -428,13 +429,20 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
     let context = || {
         format!("could not advance replication slot \"{name}\" on node {} to {position}", view.node().name)
     };
-    let reached = {
-        // Uses the position that was read while the node was fenced, and not one that the server finds later.
-        let position = position.to_string();
+    // Uses the position that was read while the node was fenced, and not one that the server finds later.
+    let goal = position.to_string();
+    let reached = if database.session.version().has(Feature::SlotAdvance) {
         let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!("SELECT end_lsn::text AS lsn FROM {advance}($1::text::name, $2::text::pg_lsn)");
-        let row = database.session.fetch_one(&sql, &[&name, &position]).await;
+        let row = database.session.fetch_one(&sql, &[&name, &goal]).await;
         sql::lsn(&row.with_context(context)?, "lsn")?
+    } else {
+        let consume = Statement::ConsumeSlot.sql(Evidence::Replicated);
+        let sql =
+            format!("SELECT count(*) FROM {consume}($1::text::name, $2::text::pg_lsn, NULL, VARIADIC $3)");
+        let consumed = database.session.fetch(&sql, &[&name, &goal, &local_writes::options(view)]).await;
+        consumed.with_context(context)?;
+        find(view, database).await?.confirmed
     };
     if reached < position {
         return Err(StepError::new(Code::ReverseSlotsInvalid, context())

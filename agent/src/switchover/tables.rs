@@ -18,7 +18,7 @@ use crate::replication::view::View;
 
 /// Leaves out what routine maintenance changes (TRUNCATE, VACUUM, ANALYZE, indexes).
 const TABLES: &str = "
-    SELECT c.oid, hashtextextended(concat_ws(' ', nspname, relname, relnatts), 0)
+    SELECT c.oid, @hash(concat_ws(' ', nspname, relname, relnatts))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE (relkind, relpersistence) IN (('r', 'p'), ('p', 'p'), ('p', 'u'))
       AND nspname NOT IN ('pg_catalog', 'information_schema')";
@@ -35,7 +35,7 @@ const IS_REPLICATED: &str = "
     WHERE nspname = $1::text::name AND relname = $2::text::name
       AND $3::text[]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid)
       AND (relkind = 'p' OR EXISTS (SELECT FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid
-        WHERE srrelid = c.oid AND starts_with(subname::text, $4)
+        WHERE srrelid = c.oid AND strpos(subname::text, $4) = 1
           AND (srsubstate = 'r' OR srsubstate = 's' AND srsublsn::text <> $5)))";
 
 /// The tables and sequences of one database of the source, at the preparation.
@@ -49,7 +49,11 @@ fn context(database: &Database) -> String {
 }
 
 async fn list(database: &Database) -> Result<HashMap<u32, i64>> {
-    let rows = database.session.fetch(TABLES, &[]).await.with_context(|| context(database))?;
+    let rows = database
+        .session
+        .fetch(&database.session.expand(TABLES), &[])
+        .await
+        .with_context(|| context(database))?;
     Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 

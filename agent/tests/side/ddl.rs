@@ -74,7 +74,7 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
 /// The number of rows of every table and a hash of them.
 pub fn rows(pair: &Pair, side: Side) -> String {
     let list = format!(
-        "SELECT coalesce(string_agg(format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) FROM %s t', c.oid::regclass, c.oid::regclass), \
+        "SELECT coalesce(string_agg(format('SELECT %L, count(*), sum((''x'' || left(md5(t::text), 16))::bit(64)::bigint) FROM %s t', c.oid::regclass, c.oid::regclass), \
          ' UNION ALL ' ORDER BY c.oid::regclass::text), 'SELECT') FROM pg_class c WHERE relkind IN ('r', 'm') AND relispopulated AND relpersistence = 'p' AND c.oid >= 16384 \
          AND relnamespace <> '{TAG}'::regnamespace"
     );

@@ -111,7 +111,7 @@ fn started_standby_stays_done_while_it_lags() {
 }
 
 /// Whether a role gets the kind of session that Patroni asks for.
-fn is_read_write(server: &Cluster, user: &str, database: &str) -> bool {
+pub fn is_read_write(server: &Cluster, user: &str, database: &str) -> bool {
     let target = format!("host=127.0.0.1 user={user} dbname={database} target_session_attrs=read-write");
     server.command("psql").args(["-X", "-d", &target, "-c", "SELECT"]).output().unwrap().status.success()
 }

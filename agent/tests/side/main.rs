@@ -51,6 +51,7 @@ mod streams;
 mod support;
 mod switch;
 mod triggers;
+mod version_10;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use pgleap_agent::server;
 use pgleap_agent::step::{Probe, of};
 use pgleap_agent::switchover::{Memory, SwitchoverService};
-use pgleap_common::pg_version::PgVersion;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::{self, create_publication, ddl};
 use pgleap_common::tls::{Role, TlsIdentity};
 use pgleap_host::state::fencing_tokens::FencingToken;
@@ -69,12 +69,17 @@ pub fn server_with(name: &str, major: u32, more: &str) -> Cluster {
 }
 
 /// As [`server`], with [`SCHEMA`] and pgleap's functions in each database.
-fn prepared_server(name: &str, major: u32) -> Cluster {
-    on_this_host(Cluster::prepared(name, actual_major(name, major), CONFIGURATION, "pair", |server| {
+fn prepared_server(name: &str, major: u32, old_major: u32) -> Cluster {
+    let version = PgVersion(actual_major(name, old_major));
+    let kind = format!("pair-{}", version.0);
+    on_this_host(Cluster::prepared(name, actual_major(name, major), CONFIGURATION, &kind, |server| {
         create_databases(server);
         let subscriptions = [TAG, &format!("{TAG}_r")];
-        let version = PgVersion(server.node.major);
-        let functions = ddl::create(version, TAG, subscriptions, &["follower"], ddl::Policy::Carry, false);
+        let mut functions =
+            ddl::create(version, TAG, subscriptions, &["follower"], ddl::Policy::Carry, false);
+        if PgVersion(server.node.major).has(Feature::Jit) {
+            functions += &ddl::disable_jit(TAG);
+        }
         let marker = statements::create_marker(TAG).join("; ");
         let file = format!("{}/prepare.sql", server.node.socket_dir);
         std::fs::write(&file, format!("{SCHEMA}\nSET pgleap.local = internal; {marker};\n{functions}"))
@@ -252,8 +257,8 @@ pub struct Pair {
 impl Pair {
     pub async fn new(old_major: u32, new_major: u32) -> Pair {
         let place = Scratch::new();
-        let old = prepared_server("old", old_major);
-        let new = prepared_server("new", new_major);
+        let old = prepared_server("old", old_major, old_major);
+        let new = prepared_server("new", new_major, old_major);
         for server in [&old, &new] {
             // The step finds its objects, and only writes the agent's records.
             let step = of(Action { kind: Some(create_marker(&server.node, false)) }).unwrap();
@@ -514,7 +519,8 @@ pub fn other(side: Side) -> Side {
 }
 
 fn publish(server: &Cluster, database: &str, publication: &str, slot: &str, failover: bool) {
-    let statements = [create_publication(publication), ddl::list_all_tables(TAG)].join("; ");
+    let statements =
+        [create_publication(PgVersion(server.node.major), publication), ddl::list_all_tables(TAG)].join("; ");
     server.sql(database, &format!("SET pgleap.local = internal; {statements}"));
     let failover = if failover { ", failover => true" } else { "" };
     server

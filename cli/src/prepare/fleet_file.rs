@@ -22,9 +22,9 @@ const PORT_RANGE: usize = 100;
 const FILES: &str = "WITH f AS (SELECT lower(name) AS name, setting, applied, \
       sourcefile = current_setting('config_file') AS managed \
       FROM pg_file_settings WHERE name !~ '^(data_directory|primary_|recovery_|restore_command)') \
-    SELECT (SELECT encode(sha256(textsend(array_agg((type, database, user_name, address, netmask, \
-      auth_method))::text)), 'hex') FROM pg_hba_file_rules), \
-      (SELECT encode(sha256(textsend(array_agg((name, setting) ORDER BY name)::text)), 'hex') FROM f \
+    SELECT (SELECT md5(array_agg((type, database, user_name, address, netmask, auth_method))::text) \
+        FROM pg_hba_file_rules), \
+      (SELECT md5(array_agg((name, setting) ORDER BY name)::text) FROM f \
         WHERE applied AND NOT managed), \
       (SELECT string_agg(name, ', ') FROM f JOIN f AS own USING (name) JOIN pg_settings s USING (name) \
         WHERE f.applied AND NOT f.managed AND own.managed AND own.setting <> f.setting AND source <> 'command line')";

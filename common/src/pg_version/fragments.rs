@@ -12,8 +12,8 @@ impl PgVersion {
         let mut sql = String::with_capacity(template.len());
         let mut rest = template;
         while let Some((before, after)) = rest.split_once('@') {
-            let found =
-                call(after).and_then(|(name, argument, rest)| Some((self.fragment(name, argument)?, rest)));
+            let found = call(after)
+                .and_then(|(name, argument, rest)| Some((self.fragment(name, &self.sql(argument))?, rest)));
             let (text, behind) = found.unwrap_or_else(|| ("@".to_owned(), after));
             sql.extend([before, &text]);
             rest = behind;
@@ -26,12 +26,27 @@ impl PgVersion {
             Some(if self.has(feature) { with } else { without }.replace("{}", argument))
         };
         // A name that the inner query cannot resolve refers to the outer one. `to_jsonb` would call users' casts.
-        let column = |feature, absent| {
+        let column = |feature, absent: &str| {
             let own = format!("(SELECT {name} FROM (SELECT {{}}.*) AS own)");
             let without = format!("(SELECT {own} FROM (SELECT {absent} AS {name}) AS absent)");
             either(feature, &format!("{{}}.{name}"), &without)
         };
         match name {
+            "atthasmissing" => column(Feature::FastDefaults, "false"),
+            "attmissingval" => column(Feature::FastDefaults, "NULL::text[]"),
+            "conparentid" => column(Feature::PartitionedKeys, "0::oid"),
+            "indnkeyatts" => column(Feature::CoveringIndexes, "{}.indnatts"),
+            "prokind" => column(
+                Feature::Procedures,
+                "CASE {}.prosrc WHEN 'aggregate_dummy' THEN 'a' ELSE 'f' END::\"char\"",
+            ),
+            "pubtruncate" => column(Feature::ReplicatedTruncate, "false"),
+            "sender_host" => {
+                column(Feature::SenderAddress, "substring({}.conninfo FROM '(?:^| )host=([^ ,]+)')")
+            }
+            "sender_port" => {
+                column(Feature::SenderAddress, "substring({}.conninfo FROM '(?:^| )port=([0-9]+)')::int")
+            }
             "attgenerated" => column(Feature::GeneratedColumns, "''::\"char\""),
             "collisdeterministic" => column(Feature::NondeterministicCollations, "true"),
             "leader_pid" => column(Feature::LeaderPid, "NULL::int"),
@@ -39,6 +54,23 @@ impl PgVersion {
             "tgparentid" => column(Feature::TriggerParents, "0::oid"),
             "materialized" => either(Feature::InlinedCtes, "MATERIALIZED", ""),
             "generic_plans" => either(Feature::PlanCacheMode, "{} plan_cache_mode = force_generic_plan", ""),
+            "without_jit" => either(Feature::Jit, "{} jit = off", ""),
+            "replicates_truncate" => either(Feature::ReplicatedTruncate, "true", "false"),
+            "backend_type" => either(
+                Feature::WorkerTypes,
+                "{}.backend_type",
+                "CASE WHEN {}.backend_type <> 'background worker' THEN {}.backend_type \
+                 WHEN {}.datid IS NULL AND {}.usesysid = 10 THEN 'logical replication launcher' \
+                 WHEN {}.pid IN (SELECT pid FROM pg_stat_get_subscription(NULL)) THEN 'logical replication worker' \
+                 ELSE {}.backend_type END",
+            ),
+            // A bigint, which is not the same in all versions.
+            "hash" => either(
+                Feature::ExtendedHashes,
+                "hashtextextended({}, 0)",
+                "('x' || left(md5({}), 16))::bit(64)::bigint",
+            ),
+            "sha256" => either(Feature::Sha256, "sha256({})", "NULL::bytea"),
             "triggerdef" => either(
                 Feature::ExecuteFunction,
                 "pg_get_triggerdef({})",

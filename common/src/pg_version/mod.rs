@@ -8,7 +8,7 @@ pub struct PgVersion(pub u32);
 
 impl PgVersion {
     /// The oldest version of an old cluster.
-    pub const OLDEST_SOURCE: PgVersion = PgVersion(11);
+    pub const OLDEST_SOURCE: PgVersion = PgVersion(10);
     /// The oldest version of a new cluster.
     pub const OLDEST_TARGET: PgVersion = PgVersion(13);
     /// The newest version whose system catalogs pgleap is tested with.
@@ -26,11 +26,8 @@ impl PgVersion {
 
     /// Why a cluster of this version cannot be upgraded, if it cannot.
     pub fn unsupported_source(self) -> Option<&'static str> {
-        match self.0 {
-            ..10 => Some("versions before PostgreSQL 10 have no logical replication"),
-            10 => Some("PostgreSQL 10 does not replicate TRUNCATE, so the clusters could differ silently"),
-            _ => None,
-        }
+        (self < PgVersion::OLDEST_SOURCE)
+            .then_some("versions before PostgreSQL 10 have no logical replication")
     }
 }
 
@@ -54,6 +51,19 @@ macro_rules! features {
 }
 
 features! {
+    11: {
+        CoveringIndexes: "`CREATE INDEX … INCLUDE`, and `pg_index.indnkeyatts`.",
+        ExtendedHashes: "`hashtextextended`.",
+        FastDefaults: "`ADD COLUMN` stores its default in the catalog instead of rewriting the table.",
+        Jit: "Just-in-time compilation, and the parameter `jit`.",
+        PartitionedKeys: "Keys of partitioned tables, and `pg_constraint.conparentid`.",
+        Procedures: "Procedures, `pg_proc.prokind`, `EXECUTE FUNCTION`, and transaction control in PL/pgSQL.",
+        ReplicatedTruncate: "Logical replication of `TRUNCATE`.",
+        SenderAddress: "`pg_stat_wal_receiver.sender_host` and `sender_port`.",
+        Sha256: "The function `sha256`.",
+        SlotAdvance: "`pg_replication_slot_advance`.",
+        WorkerTypes: "Each kind of background worker has its own `backend_type`.",
+    }
     12: {
         ExecuteFunction: "Triggers are printed with `EXECUTE FUNCTION` instead of `EXECUTE PROCEDURE`.",
         GeneratedColumns: "Generated columns.",

@@ -11,7 +11,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/releases.md` has the rules.
-pub const VERSION: i32 = 16;
+pub const VERSION: i32 = 17;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -37,7 +37,7 @@ pub const LOST: &str = "failed: the publisher lost it in a failover";
 const BASE: &str = include_str!("ddl/base.sql");
 const MIGRATE: &str = include_str!("ddl/migrate.sql");
 /// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 37] = [
+const FUNCTIONS: [&str; 38] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -49,6 +49,7 @@ const FUNCTIONS: [&str; 37] = [
     include_str!("ddl/rows.sql"),
     include_str!("ddl/owners.sql"),
     include_str!("ddl/obstacles.sql"),
+    include_str!("ddl/truncate.sql"),
     include_str!("ddl/triggers.sql"),
     include_str!("ddl/domains.sql"),
     include_str!("ddl/row_security.sql"),
@@ -86,7 +87,7 @@ fn scripts(access: Access) -> String {
 /// The settings of every function that is called from outside. The other functions rely on them.
 const SETTINGS: &str = "SET search_path = pg_catalog, pg_temp SET standard_conforming_strings = on \
     SET array_nulls = on \
-    SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off SET jit = off \
+    SET transform_null_equals = off SET quote_all_identifiers = off SET row_security = off @without_jit(SET) \
     @generic_plans(SET) SET max_parallel_workers_per_gather = 0 SET \"TimeZone\" = 'UTC' \
     SET \"DateStyle\" = 'ISO, YMD' \
     SET \"IntervalStyle\" = 'postgres' SET extra_float_digits = 3 SET bytea_output = 'hex' SET lc_monetary = 'C' \
@@ -227,6 +228,11 @@ pub fn update(
     let functions = format!("{}\n{}", version.sql(&own), access.adapt(others));
     fill(include_str!("ddl/update.sql").to_owned(), schema, subscriptions)
         .replace("{functions}", &functions.replace("\nCREATE FUNCTION ", "\nCREATE OR REPLACE FUNCTION "))
+}
+
+/// Adds `jit = off` to the functions that have the common settings, on a new cluster whose old one lacks that parameter.
+pub fn disable_jit(schema: &str) -> String {
+    fill(include_str!("ddl/disable_jit.sql").to_owned(), schema, [schema; 2])
 }
 
 /// Prepares [`migrate`], which may run when every transaction that is open at this statement's commit has ended.

@@ -54,7 +54,7 @@ CROSS JOIN LATERAL (
   FROM pg_catalog.pg_index i
   WHERE i.indrelid = c.oid AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL
     AND NOT (g.generated AND EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
-      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))) k
+      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:@indnkeyatts(i) - 1])))) k
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND NOT CASE c.relreplident WHEN 'd' THEN k.is_primary WHEN 'i' THEN k.is_identity WHEN 'f' THEN NOT g.generated \
   ELSE false END";
@@ -68,7 +68,7 @@ fn after_ddl(publication: &str) -> String {
     let schema = ident(&schema(publication));
     format!(
         "CREATE OR REPLACE FUNCTION {schema}.after_ddl() RETURNS event_trigger {FUNCTION_OPTIONS} \
-         SET client_min_messages = error SET jit = off SET enable_seqscan = off SECURITY DEFINER AS $$
+         SET client_min_messages = error @without_jit(SET) SET enable_seqscan = off SECURITY DEFINER AS $$
 DECLARE changed oid[]; t record;
 BEGIN
   IF tg_tag IN ({TABLE_TAGS}) THEN
@@ -105,7 +105,9 @@ pub(super) fn migrate(publication: &str) -> String {
     let schema = ident(&schema(publication));
     let statements = format!(
         "{}; {}; REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC",
-        functions(publication).join("; ").replace("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
+        functions(PgVersion::NEWEST_TESTED, publication)
+            .join("; ")
+            .replace("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
         drop_previous_functions(&schema)
     );
     format!(
@@ -122,7 +124,7 @@ fn drop_previous_functions(schema: &str) -> String {
 }
 
 /// Creates the functions in the publication's schema.
-pub fn functions(publication: &str) -> Vec<String> {
+pub fn functions(version: PgVersion, publication: &str) -> Vec<String> {
     let schema = ident(&schema(publication));
     // These need functions of their own, because SET LOCAL would last until the application's transaction
     // ends.
@@ -165,7 +167,7 @@ BEGIN
   END IF;
 END $$"
         ),
-        after_ddl(publication),
+        version.sql(&after_ddl(publication)),
     ]
 }
 
@@ -179,12 +181,12 @@ pub fn create(version: PgVersion, publication: &str) -> Vec<String> {
         format!("COMMENT ON SCHEMA {schema} IS {}", literal(COMMENT)),
         format!("CREATE VIEW {schema}.unusable AS\n{}", version.sql(UNUSABLE)),
     ];
-    statements.extend(functions(publication));
+    statements.extend(functions(version, publication));
     statements.extend([
         format!("REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC"),
         format!(
             "CREATE EVENT TRIGGER {trigger} ON ddl_command_end \
-             WHEN TAG IN ({TABLE_TAGS}, {OTHERS}) EXECUTE FUNCTION {schema}.after_ddl()"
+             WHEN TAG IN ({TABLE_TAGS}, {OTHERS}) EXECUTE PROCEDURE {schema}.after_ddl()"
         ),
         // Fire also where tables are created with session_replication_role = replica.
         format!("ALTER EVENT TRIGGER {trigger} ENABLE ALWAYS"),
@@ -215,7 +217,7 @@ SELECT c.oid, n.nspname || '.' || c.relname FROM pg_catalog.pg_description d
 JOIN pg_catalog.pg_class c ON c.reltype = d.objoid AND c.relkind = 'r' \
 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE d.classoid = 'pg_catalog.pg_type'::pg_catalog.regclass AND d.objsubid = 0 \
-  AND d.description ^@ 'pgleap: replica identity was '
+  AND d.description LIKE 'pgleap: replica identity was %'
 ORDER BY 2";
 
 /// Gives one table (parameter 1 is its OID) a usable identity.

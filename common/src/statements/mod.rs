@@ -18,9 +18,13 @@ use crate::stream::Stream;
 /// The comment of the marker's schema, which identifies it as pgleap's.
 pub const MARKER_COMMENT: &str = "Made by pgleap: how far one side of an upgrade has followed the other.";
 
-/// Publishes every present and future table of the database.
-pub fn create_publication(name: &str) -> String {
-    format!("CREATE PUBLICATION {} FOR ALL TABLES", ident(name))
+/// Publishes every present and future table of the database, until [`ddl::list_all_tables`] lists them instead.
+///
+/// On version 10, it starts without tables. Before 10.8, `FOR ALL TABLES` makes `UPDATE` and `DELETE` fail in temporary
+/// tables, unlogged tables and catalogs that have no replica identity.
+pub fn create_publication(version: PgVersion, name: &str) -> String {
+    let tables = if version.has(Feature::ReplicatedTruncate) { " FOR ALL TABLES" } else { "" };
+    format!("CREATE PUBLICATION {}{tables}", ident(name))
 }
 
 /// The marker's schema of the operation that has this publication.

@@ -31,6 +31,10 @@ enum Range {
     PreviousMinor,
 }
 
+/// A release of version 10 is assumed to have the bugs of the release of 11 from the same day: 10.6 those of 11.1.
+const FROM_10_TO_11: u32 = 110_001 - 100_006;
+const FINAL_10: u32 = 100_023;
+
 const fn note(what: &'static str, fixes: &'static [(u32, u32)]) -> KnownBug {
     KnownBug { what, corrupts: false, part: Part::Replication, fixes, range: Range::EarlierMinors }
 }
@@ -50,11 +54,17 @@ impl KnownBug {
 
     /// The release of the same major that has the fix. Both are in the format of `server_version_num`.
     pub fn fix_for(&self, version: u32) -> Option<u32> {
+        if version < 110_000 {
+            return self.fix_for(110_000).map(|fix| fix - FROM_10_TO_11).filter(|fix| *fix <= FINAL_10);
+        }
         let (major, minor) = self.fixes.iter().find(|(major, _)| *major == version / 10_000)?;
         Some(major * 10_000 + minor)
     }
 
     pub fn affects(&self, version: u32) -> bool {
+        if version < 110_000 {
+            return self.affects((version + FROM_10_TO_11).max(110_000));
+        }
         match (self.fix_for(version), self.range) {
             (Some(fix), Range::PreviousMinor) => version + 1 == fix,
             (Some(fix), _) => version < fix,
@@ -104,6 +114,15 @@ pub(super) static KNOWN_BUGS: &[KnownBug] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn version_10_has_the_bugs_of_11_from_the_same_day() {
+        let (fixed, late) = (note("", &[(11, 16)]), note("", &[(11, 20)]));
+        assert!(fixed.affects(100_001) && fixed.affects(100_020) && !fixed.affects(100_021));
+        assert_eq!(fixed.fix_for(100_006), Some(100_021));
+        assert!(late.affects(FINAL_10) && late.fix_for(FINAL_10).is_none());
+        assert!(!note("", &[(12, 3)]).affects(100_006));
+    }
 
     #[test]
     fn every_bug_is_documented() {

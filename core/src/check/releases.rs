@@ -2,9 +2,9 @@
 //! something into the catalogs that a newer major of an older set does not understand.
 
 /// The sets, oldest first, each with its date and the minor of each major. The dates come from the release
-/// notes. The last set is incomplete: not all of its minors are known. The final release of 11 is older than its set.
+/// notes. The last set is incomplete: not all of its minors are known. The final releases of 10 and 11 are older than their set.
 const SETS: &[(&str, &[(u32, u32)])] = &[
-    ("2024-08-08", &[(11, 22), (12, 20), (13, 16), (14, 13), (15, 8), (16, 4)]),
+    ("2024-08-08", &[(10, 23), (11, 22), (12, 20), (13, 16), (14, 13), (15, 8), (16, 4)]),
     ("2024-11-14", &[(12, 21), (13, 17), (14, 14), (15, 9), (16, 5), (17, 1)]),
     ("2024-11-21", &[(12, 22), (13, 18), (14, 15), (15, 10), (16, 6), (17, 2)]),
     ("2025-02-13", &[(13, 19), (14, 16), (15, 11), (16, 7), (17, 3)]),

@@ -143,8 +143,8 @@ impl Activity {
 }
 
 /// The type is read as bytes, because pg_partman 4 leaves that of its workers uninitialized.
-const ACTIVITY: &str = "SELECT pid, textsend(coalesce(backend_type, '')), coalesce(usename::text, ''), \
-    coalesce(datname::text, ''), \
+const ACTIVITY: &str = "SELECT pid, textsend(coalesce(@backend_type(pg_stat_activity), '')), \
+    coalesce(usename::text, ''), coalesce(datname::text, ''), \
     coalesce(application_name, ''), {is_local}, \
     @leader_pid(pg_stat_activity), \
     backend_xid IS NOT NULL, coalesce(host(client_addr), '') FROM pg_stat_activity WHERE pid IS NOT NULL";
@@ -290,8 +290,10 @@ fn not_terminated(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Durati
 /// [cluster name: ]what".
 fn is_own(title: &str) -> bool {
     let Some(title) = title.strip_prefix("postgres: ") else { return false };
-    let what = title.rsplit_once(": ").map_or(title, |(_, what)| what).trim_end();
-    SERVER_BACKEND_TYPES.contains(&what)
+    let what = title.rsplit_once(": ").map_or(title, |(_, what)| what);
+    // Version 10 has "archiver process   last was".
+    let what = Vec::from_iter(what.split_whitespace().filter(|word| *word != "process")).join(" ");
+    SERVER_BACKEND_TYPES.contains(&what.as_str())
         || ["archiver last was ", "archiver archiving ", "archiver failed on "]
             .iter()
             .any(|begin| what.starts_with(begin))
@@ -358,6 +360,8 @@ mod tests {
         assert!(is_own("postgres: logger ") && is_own("postgres: main: stats collector"));
         assert!(is_own("postgres: n1: syslogger "), "PostgreSQL 19");
         assert!(is_own("postgres: archiver last was 000000010000000000000001"));
+        assert!(is_own("postgres: stats collector process   "), "PostgreSQL 10");
+        assert!(is_own("postgres: archiver process   last was 000000010000000000000001"), "PostgreSQL 10");
         assert!(!is_own("postgres: app app 10.0.0.1(4711) authentication"));
         assert!(!is_own("postgres: logger db [local] authentication"));
         assert!(!is_own("/usr/lib/postgresql/15/bin/postgres -D /data"), "forked, and not named yet");

@@ -70,7 +70,7 @@ async fn resolve(session: &Session, roles: &[String], names: &[String]) -> Resul
                up(role, oid) AS ( \
                  SELECT rolname::text, oid FROM pg_roles WHERE rolname::text = ANY ($1) \
                  UNION SELECT up.role, m.roleid FROM up JOIN pg_auth_members m ON m.member = up.oid) \
-               SELECT role, name, CASE WHEN starts_with(name, '/') THEN role ~ (substr(name, 2) COLLATE \"C\") \
+               SELECT role, name, CASE WHEN name LIKE '/%' THEN role ~ (substr(name, 2) COLLATE \"C\") \
                  ELSE EXISTS (SELECT FROM up JOIN pg_roles g ON g.oid = up.oid \
                               WHERE up.role = asked.role AND g.rolname::text = substr(name, 2)) END FROM asked";
     let rows = session.query(sql, &[&roles, &names]).await;

@@ -31,7 +31,7 @@ const LOCK_TIMEOUT: &str = "2s";
 /// connection limit of -2 and accepts none.
 pub(super) const SETTINGS: &str = "SELECT d.datname::text, coalesce(s.setconfig, '{}'), pg_is_in_recovery(), \
       ARRAY(SELECT pg_get_userbyid(r.setrole)::text FROM pg_db_role_setting r, unnest(r.setconfig) AS entry \
-        WHERE r.setdatabase = d.oid AND r.setrole <> 0 AND starts_with(entry, 'pgleap.closed=')) \
+        WHERE r.setdatabase = d.oid AND r.setrole <> 0 AND entry LIKE 'pgleap.closed=%') \
     FROM pg_database d \
     LEFT JOIN pg_db_role_setting s ON s.setdatabase = d.oid AND s.setrole = 0 \
     WHERE d.datallowconn AND d.datconnlimit <> -2 ORDER BY 1";

@@ -24,11 +24,13 @@ use crate::state::records;
 /// Timeout for terminating the sessions that are no longer admitted.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The rewind users, recognized by the privileges that `pg_rewind` needs, or else Patroni's superusers (`$1`). Omits
-/// those that can write to an application's table or view here, also after `SET ROLE`, or have their own value for the
-/// lock's setting. A superuser's views do not count, because the tables behind them do. Neither do `SECURITY DEFINER`
-/// functions: poolers and monitoring install them here, and the catalogs do not show whether they write.
+/// The rewind users, recognized by the privileges that `pg_rewind` needs, or else Patroni's superusers (`$1`). In
+/// version 10 everybody has these privileges, and only a superuser can use them. Omits those that can write to an
+/// application's table or view here, also after `SET ROLE`, or have their own value for the lock's setting. A
+/// superuser's views do not count, because the tables behind them do. Neither do `SECURITY DEFINER` functions: poolers
+/// and monitoring install them here, and the catalogs do not show whether they write.
 const ROLES: &str = "WITH dedicated AS (SELECT oid FROM pg_roles WHERE rolcanlogin AND NOT rolsuper \
+      AND current_setting('server_version_num')::int >= 110000 \
       AND has_function_privilege(oid, 'pg_read_binary_file(text, bigint, bigint, boolean)', 'EXECUTE') \
       AND has_function_privilege(oid, 'pg_ls_dir(text, boolean, boolean)', 'EXECUTE')) \
     SELECT rolname::text FROM pg_roles r \

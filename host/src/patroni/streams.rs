@@ -51,9 +51,9 @@ impl Role for Streams<'_> {
             return Ok(false);
         }
         let session = sql::connect_any(self.node).await?;
-        let sql = "SELECT coalesce(slot_name, ''), coalesce(sender_port, 0) FROM pg_catalog.pg_stat_wal_receiver \
-                   WHERE status = 'streaming' AND pg_is_in_recovery()";
-        let rows = session.query(sql, &[]).await;
+        let sql = "SELECT coalesce(slot_name, ''), coalesce(@sender_port(r), 0) \
+                   FROM pg_catalog.pg_stat_wal_receiver r WHERE status = 'streaming' AND pg_is_in_recovery()";
+        let rows = session.query(&session.expand(sql), &[]).await;
         let rows =
             rows.with_context(|| format!("could not check the WAL receiver of node {}", self.node.name))?;
         let Some(row) = rows.first() else { return Ok(false) };

@@ -162,10 +162,13 @@ impl Receiver {
 /// Reads the receiver's state.
 pub async fn receiver(session: &Session) -> Result<Receiver> {
     // Reads the replay position in a subquery, so that there is a row even without a receiver.
-    let sql = "SELECT coalesce(r.status, ''), coalesce(r.received_tli, 0), coalesce(r.sender_host, ''), \
-               coalesce(r.sender_port, 0), l.lsn::text AS replayed, pg_last_wal_receive_lsn()::text AS received \
+    let sql = "SELECT coalesce(r.status, ''), coalesce(r.received_tli, 0), coalesce(@sender_host(r), ''), \
+               coalesce(@sender_port(r), 0), l.lsn::text AS replayed, pg_last_wal_receive_lsn()::text AS received \
                FROM (SELECT pg_last_wal_replay_lsn() AS lsn) l LEFT JOIN pg_stat_wal_receiver r ON true";
-    let row = session.query_one(sql, &[]).await.with_context(|| "could not read pg_stat_wal_receiver")?;
+    let row = session
+        .query_one(&session.expand(sql), &[])
+        .await
+        .with_context(|| "could not read pg_stat_wal_receiver")?;
     Ok(Receiver {
         status: row.get(0),
         timeline: row.get::<_, i32>(1).unsigned_abs(),

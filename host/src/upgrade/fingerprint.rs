@@ -8,6 +8,7 @@
 //! nothing, and the rehearsal runs again.
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_postgres::upstream::{Kind, psql};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::error::{Result, WithContext};
@@ -22,8 +23,8 @@ const CATALOGS: &str = "
                   AND (EXISTS (SELECT FROM pg_catalog.pg_user_mapping)
                        OR EXISTS (SELECT FROM pg_catalog.pg_subscription)),
         'rows', pg_catalog.string_agg(relname || ' ' || pg_catalog.query_to_xml(pg_catalog.format(
-            'SELECT count(*) AS n, sum(pg_catalog.hashtextextended(xmin::text || ctid::text, 0)) AS h
-             FROM pg_catalog.%I', relname), true, true, '')::text, '' ORDER BY relname))
+            $$SELECT count(*) AS n, sum(@hash(xmin::text || ctid::text)) AS h
+              FROM pg_catalog.%I$$, relname), true, true, '')::text, '' ORDER BY relname))
     FROM pg_catalog.pg_class
     WHERE relnamespace = 'pg_catalog'::pg_catalog.regnamespace AND relkind = 'r'
           AND relname <> ALL ('{pg_statistic,pg_statistic_ext_data,pg_largeobject,pg_subscription_rel,
@@ -58,8 +59,9 @@ pub async fn of(subject: Subject<'_>, jobs: usize) -> Result<Option<String>> {
         hash.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     };
     [version.as_str(), &node.bin_dir, libraries].into_iter().for_each(&mut add);
+    let catalogs = &PgVersion::OLDEST_SOURCE.sql(CATALOGS);
     let queries = databases.iter().cloned().map(|database| async move {
-        psql(node, upstream, Kind::Sql(&database), &[CATALOGS])?
+        psql(node, upstream, Kind::Sql(&database), &[catalogs])?
             .run()
             .await
             .map(|printed| (database, printed.stdout))

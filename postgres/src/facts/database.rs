@@ -198,7 +198,8 @@ SELECT p.pubname::text, format('CREATE PUBLICATION %I %s WITH (publish = %L%s%s)
       WHERE t.pubname = p.pubname AND schemaname !~ '^pgleap_') END,
   concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, CASE \
     WHEN pubdelete THEN 'delete' END,
-    CASE WHEN pubtruncate THEN 'truncate' END), CASE WHEN @pubviaroot(p) THEN ', publish_via_partition_root = true' END,
+    CASE WHEN @pubtruncate(p) THEN 'truncate' END),
+  CASE WHEN @pubviaroot(p) THEN ', publish_via_partition_root = true' END,
   CASE WHEN to_jsonb(p) ->> 'pubgencols' = 's' THEN ', publish_generated_columns = stored' END), false
 FROM pg_publication p WHERE puballtables AND pubname !~ '^pgleap_' ORDER BY 1";
 
@@ -227,7 +228,7 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND NOT EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
     AND (i.indisprimary OR i.indisreplident AND c.relreplident = 'i')
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid
-      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])))
+      AND @attgenerated(a) <> '' AND a.attnum = ANY ((i.indkey::int2[])[0:@indnkeyatts(i) - 1])))
 ORDER BY 1";
 
 /// Columns whose types pg_upgrade refuses (pg_upgrade/check.c, `data_types_usage_checks`, and the

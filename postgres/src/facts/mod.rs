@@ -69,7 +69,7 @@ pub async fn read(node: &dyn Server, session: &Session, request: &NodeQuery) -> 
     // Patronis of other members also have sessions here, and do not count.
     facts.patroni_sessions.retain(|item| pgleap_system::addresses::is_of_own_host(&item.client_addr));
     facts.sessions = query(session, SESSIONS).await?.iter().map(client).collect();
-    if let Some(row) = query(session, UPSTREAM).await?.first() {
+    if let Some(row) = query(session, &session.expand(UPSTREAM)).await?.first() {
         facts.upstream_host = row.get(0);
         facts.upstream_port = row.get::<_, i32>(1).unsigned_abs();
     }
@@ -196,7 +196,7 @@ fn client(row: &Row) -> SessionFacts {
 }
 
 const UPSTREAM: &str = "\
-SELECT coalesce(sender_host, ''), coalesce(sender_port, 0) FROM pg_catalog.pg_stat_wal_receiver
+SELECT coalesce(@sender_host(r), ''), coalesce(@sender_port(r), 0) FROM pg_catalog.pg_stat_wal_receiver r
 WHERE pg_is_in_recovery() AND status = 'streaming'";
 
 const SLOTS: &str = "\

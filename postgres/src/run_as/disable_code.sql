@@ -62,12 +62,12 @@ BEGIN
   END LOOP;
 END $$;
 
-CREATE PROCEDURE {guard}.enable_code() LANGUAGE sql AS $$
+CREATE FUNCTION {guard}.enable_code() RETURNS void LANGUAGE sql AS $$
   SELECT {guard}.set_code(id, original) FROM {guard}.pgleap_functions;
   SELECT {guard}.pgleap_restore_domain_checks() $$;
 
 CREATE EVENT TRIGGER pgleap_disable_code ON ddl_command_end
   WHEN TAG IN ('CREATE FUNCTION', 'CREATE DOMAIN', 'ALTER DOMAIN')
-  EXECUTE FUNCTION {guard}.disable_code();
+  EXECUTE PROCEDURE {guard}.disable_code();
 ALTER EVENT TRIGGER pgleap_disable_code ENABLE ALWAYS;
 SELECT set_config(name, 'on', true) FROM pg_settings WHERE name = 'event_triggers';

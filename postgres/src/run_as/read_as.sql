@@ -14,7 +14,7 @@ DECLARE
   only_table text := nullif(current_setting('pgleap.only_table'), '');
 BEGIN
   -- Concurrent grants would fail.
-  PERFORM pg_advisory_xact_lock(hashtextextended('pgleap grant', 0)) WHERE NOT is_superuser;
+  PERFORM pg_advisory_xact_lock(hashtext('pgleap grant')) WHERE NOT is_superuser;
   FOR name IN
     SELECT format('%s.%I(%s)', pronamespace::regnamespace, proname, oidvectortypes(proargtypes)) FROM pg_proc
     WHERE pronamespace = to_regnamespace(current_setting('pgleap.schema'))
@@ -23,7 +23,7 @@ BEGIN
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
   FOR name IN SELECT quote_ident(rolname) FROM pg_roles r
-    WHERE starts_with(rolname, prefix) AND rolname ~ ('[0-9]' || suffix || '$')
+    WHERE strpos(rolname, prefix) = 1 AND rolname ~ ('[0-9]' || suffix || '$')
       AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
   LOOP
     EXECUTE 'DROP ROLE IF EXISTS ' || name;

@@ -53,5 +53,5 @@ fn disable_code(guard: &str, assign_oids: &str) -> String {
 }
 
 fn enable_code(guard: &str) -> String {
-    format!("DROP EVENT TRIGGER pgleap_disable_code; CALL {guard}.enable_code()")
+    format!("DROP EVENT TRIGGER pgleap_disable_code; SELECT {guard}.enable_code()")
 }

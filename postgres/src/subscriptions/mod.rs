@@ -285,7 +285,7 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
 /// Drops the origins with which a resynchronization was loading a table when its subscription was dropped.
 async fn drop_load_origins(session: &Session) -> Result<()> {
     let drop = "SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin \
-        WHERE starts_with(roname, 'pgleap_load_') \
+        WHERE roname ~ '^pgleap_load_' \
         AND split_part(roname, '_', 3) NOT IN (SELECT oid::text FROM pg_subscription)";
     // The load notices within a second that it is obsolete.
     let wait = Wait::of(LOAD_EXIT_TIMEOUT);

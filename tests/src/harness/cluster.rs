@@ -244,13 +244,16 @@ impl Cluster {
             replica.data_dir.to_string_lossy().into_owned(),
             format!("--slot={slot}"),
         ];
-        arguments.extend(["-C", "-R", "-X", "stream", "--checkpoint=fast", "--no-sync"].map(str::to_owned));
+        arguments.extend(["-R", "-X", "stream", "--checkpoint=fast", "--no-sync"].map(str::to_owned));
         for space in &self.options.tablespaces {
             let (from, to) =
                 (tablespace_dir(base, &primary.name, space), tablespace_dir(base, &replica.name, space));
             arguments.push(format!("-T{}={}", from.display(), to.display()));
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        primary
+            .execute("postgres", &format!("SELECT pg_create_physical_replication_slot('{slot}', true)"))
+            .await?;
         base.run(replica.bin_dir.join("pg_basebackup"), &arguments).await?;
         let conf = replica.data_dir.join("postgresql.conf");
         let mut text = std::fs::read_to_string(&conf)?;

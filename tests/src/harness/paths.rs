@@ -58,7 +58,7 @@ impl Binaries {
     /// missing, reports the test as skipped. Any other missing version is an error when it is used.
     pub fn has_optional_postgres(&self, versions: &[&str]) -> bool {
         let mut optional =
-            versions.iter().filter(|version| ["11", "12", "14", "17-older", "19"].contains(version));
+            versions.iter().filter(|version| ["10", "11", "12", "14", "17-older", "19"].contains(version));
         let missing = optional.find(|version| self.postgres(version).is_err());
         if let Some(version) = missing {
             super::skip(&format!("PostgreSQL {version} is not installed; `make setup-versions` shows why"));

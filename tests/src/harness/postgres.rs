@@ -190,7 +190,7 @@ fn first_line(sql: &str) -> &str {
     sql.trim().lines().next().unwrap_or_default()
 }
 
-/// Creates tables. On a server without generated columns, these are ordinary ones.
+/// Creates tables. On a server without generated columns or keys of partitioned tables, these are ordinary ones.
 pub async fn create_tables(client: &Client, sql: &str) -> Result<()> {
     let version = PgVersion::parse(client.query_one("SHOW server_version", &[]).await?.get(0));
     let mut sql = sql.to_owned();
@@ -198,6 +198,11 @@ pub async fn create_tables(client: &Client, sql: &str) -> Result<()> {
         && let Some((before, rest)) = sql.split_once("GENERATED ALWAYS AS (")
     {
         sql = format!("{before}{}", rest.split_once(") STORED").context("a generated column")?.1);
+    }
+    if version.is_some_and(|version| !version.has(Feature::PartitionedKeys)) {
+        let statements = sql.split(';').filter(|statement| !statement.contains(" PARTITION OF "));
+        sql = Vec::from_iter(statements.filter_map(|statement| statement.split("PARTITION BY ").next()))
+            .join(";");
     }
     Ok(client.batch_execute(&sql).await?)
 }

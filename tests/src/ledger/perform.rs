@@ -191,7 +191,7 @@ async fn run(client: &Client, worker: i32, version: i64, op: &Op, done: &mut Per
     Ok(())
 }
 
-/// Returns the SHA-256 of a text in hexadecimal, as `encode(sha256(...), 'hex')` prints it.
+/// Returns the SHA-256 of a text in hexadecimal.
 pub(super) fn digest(body: &str) -> String {
     Sha256::digest(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
 }

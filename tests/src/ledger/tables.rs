@@ -46,7 +46,7 @@ pub async fn create(superuser: &Client, tablespace: Option<&str>) -> Result<()> 
              RETURN NULL;
          END $$;
          CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON items
-             FOR EACH ROW EXECUTE FUNCTION audit_item();
+             FOR EACH ROW EXECUTE PROCEDURE audit_item();
          CREATE TABLE blobs (id bigserial PRIMARY KEY, worker int NOT NULL, version bigint NOT NULL,
              body text NOT NULL);
          ALTER TABLE blobs ALTER COLUMN body SET STORAGE EXTERNAL;

@@ -169,10 +169,8 @@ async fn read(record: &Record, client: &Client) -> Result<Contents> {
     }
     let sql = "SELECT value FROM load.counters WHERE id = $1";
     found.counter = client.query_one(sql, &[&record.first_worker]).await?.get(0);
-    let sql = "SELECT id, version, encode(sha256(convert_to(body, 'UTF8')), 'hex') FROM load.blobs \
-               WHERE worker WORKERS";
-    for row in query(sql).await? {
-        found.blobs.insert(row.get(0), (row.get(1), row.get(2)));
+    for row in query("SELECT id, version, body FROM load.blobs WHERE worker WORKERS").await? {
+        found.blobs.insert(row.get(0), (row.get(1), super::perform::digest(row.get(2))));
     }
     let sql = "SELECT worker, key, value, count(*) FROM load.plain WHERE worker WORKERS GROUP BY 1, 2, 3";
     for row in query(sql).await? {

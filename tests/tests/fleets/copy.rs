@@ -473,3 +473,46 @@ async fn whole_latin1_cluster_keeps_its_names() -> Result<()> {
     fleet.passed();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_10_to_18_with_truncate_around_the_snapshot() -> Result<()> {
+    if !pgleap_tests::harness::Binaries::find()?.has_optional_postgres(&["10"]) {
+        return Ok(());
+    }
+    let mut options = Options { rows: 300, ..switching::options(&[]) };
+    options.fleet.old.version = "10".into();
+    let mut scenario = Scenario::begin(options).await?;
+    let (old, new) = (scenario.leader(Side::Old).clone(), scenario.leader(Side::New).clone());
+    let create = "SET ROLE app; CREATE TABLE queue (id serial PRIMARY KEY); INSERT INTO queue DEFAULT VALUES";
+    old.execute("shop", &format!("{create}; SELECT lo_from_bytea(4711, 'large')")).await?;
+    scenario.fleet.file.copy = vec![("wave_time".into(), "\"100ms\"".into())];
+    scenario.fleet.apply().await?;
+    scenario.load(ledger::Options::light(10.0)).await?;
+    scenario.start().await?;
+    let client = connect(&old.direct("shop")).await?;
+    // Each round leaves one row, which a late or a missed TRUNCATE would remove or join.
+    let round = "TRUNCATE queue; INSERT INTO queue DEFAULT VALUES";
+    eventually("the copy of the table", LIMIT, || async {
+        client.batch_execute(round).await?;
+        new.value(
+            "shop",
+            "SELECT 1 FROM pg_subscription_rel WHERE srrelid = 'queue'::regclass AND srsubstate = 'r'",
+        )
+        .await
+    })
+    .await?;
+    scenario.fleet.wait_done(LIMIT).await?;
+    for writer in [Side::Old, Side::New] {
+        scenario.drain(writer).await?;
+        let rows = "SELECT (SELECT array_agg(id) FROM queue)::text || lo_get(4711)::text";
+        let (theirs, ours) = (old.value("shop", rows).await?, new.value("shop", rows).await?);
+        ensure!(theirs.is_some() && theirs == ours, "{theirs:?} became {ours:?}");
+        scenario.switch().await?;
+        scenario.leader(writer.other()).execute("shop", round).await?;
+    }
+    let records = scenario.stop_load().await?;
+    records.iter().try_for_each(Record::none_failed)?;
+    scenario.prove_both_sides(Side::Old, &records).await?;
+    scenario.fleet.passed();
+    Ok(())
+}

@@ -7,7 +7,8 @@
 //!   one pair of versions);
 //! - an index with an outdated collation version is rebuilt on the new cluster before any change is applied, and the
 //!   host's version is recorded;
-//! - DDL is replicated in both directions, and floating-point numbers are replicated and compared to their last bit;
+//! - DDL and TRUNCATE are replicated in both directions, and floating-point numbers are replicated and compared to their last bit;
+//! - version 10, whose TRUNCATE triggers replicate, survives a killed agent and a crashed subscriber in both directions;
 //! - pg_hba.conf may name groups and include files;
 //! - a transaction that bypasses the poolers is reported and waited for;
 //! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation, but blocks the
@@ -30,6 +31,7 @@ test_each! {
     from_16_to_18: ("16", "18"),
     from_15_to_19: ("15", "19"),
     from_15_to_17: ("15", "17"),
+    from_10_to_18: ("10", "18"),
     from_11_to_15: ("11", "15"),
     from_11_to_18: ("11", "18"),
     from_12_to_18: ("12", "18"),
@@ -69,7 +71,7 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     let applications = Applications::create(scenario.fleet.old.primary(), "apps", tables).await?;
     scenario.fleet.apply_fix_sql(&[]).await?;
     let sorted = collations::create_outdated_collation(&scenario).await?;
-    if old == new || (old, new) == ("11", "15") {
+    if old == new || old == "10" || (old, new) == ("11", "15") {
         // In a move, the seed and the new node share one directory, which a cancel must remove.
         let before = scenario.old_cluster().await?;
         scenario.prepare_for_switchover().await?;
@@ -91,6 +93,9 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
         if old < "13" {
             create_database(&scenario, writer).await?;
         }
+        if old == "10" {
+            truncate_during_crashes(&mut scenario, writer).await?;
+        }
         applications.write(scenario.leader(writer)).await?;
         scenario.write_more(50).await?;
         applications.require_same(scenario.leader(Side::Old), scenario.leader(Side::New)).await?;
@@ -99,7 +104,7 @@ async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::Old, &records).await?;
 
-    if old == "11" {
+    if old <= "11" {
         finds_last_bit(&scenario).await?;
     }
     switch_during_direct_transaction(&scenario).await?;
@@ -185,21 +190,46 @@ async fn migrate(scenario: &Scenario, writer: Side) -> Result<()> {
         "CREATE TABLE copy_SIDE AS SELECT x, r FROM t_SIDE",
         "CREATE TRIGGER t BEFORE UPDATE ON t_SIDE FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger(' EXECUTE PROCEDURE ')",
         "GRANT SELECT ON t_SIDE TO reader",
+        "CREATE TABLE emptied_SIDE AS SELECT id FROM t_SIDE",
+        "TRUNCATE emptied_SIDE, shop.animals",
     ];
     let (client, side) =
         (connect(&scenario.leader(writer).direct("shop")).await?, format!("{writer:?}").to_lowercase());
     for statement in statements {
-        client.batch_execute(&statement.replace("SIDE", &side)).await?;
+        let mut statement = statement.replace("SIDE", &side);
+        if writer == Side::Old && scenario.fleet.file.old_version == 10 {
+            statement = statement.replace("EXECUTE FUNCTION", "EXECUTE PROCEDURE");
+        }
+        client.batch_execute(&statement).await?;
     }
     scenario.drain(writer).await?;
-    let sql =
-        format!("SELECT array_agg((m, float8send(x)) ORDER BY m) FROM t_{side} JOIN copy_{side} USING (x)");
+    let sql = format!(
+        "SELECT array_agg((m, float8send(x)) ORDER BY m) FROM t_{side} JOIN copy_{side} USING (x) \
+            WHERE NOT EXISTS (SELECT FROM emptied_{side}) AND NOT EXISTS (SELECT FROM shop.animals)"
+    );
     let (old, new) = (
         scenario.leader(Side::Old).value("shop", &sql).await?,
         scenario.leader(Side::New).value("shop", &sql).await?,
     );
     ensure!(old.is_some() && old == new, "{old:?} became {new:?}");
     scenario.fleet.pgleap_ok(&["diff", &scenario.fleet.name]).await.map(drop)
+}
+
+/// Truncates a table while the subscriber and the publisher's agent are down.
+async fn truncate_during_crashes(scenario: &mut Scenario, writer: Side) -> Result<()> {
+    let (publisher, subscriber) = (scenario.leader(writer).clone(), scenario.leader(writer.other()).clone());
+    let host = if writer == Side::Old { "o1" } else { "n1" };
+    scenario.fleet.kill_agent(host);
+    subscriber.kill().await?;
+    publisher
+        .execute("shop", &format!("TRUNCATE shop.notes; INSERT INTO shop.notes VALUES ('{host}')"))
+        .await?;
+    scenario.fleet.start_agent(host).await?;
+    subscriber.start(&scenario.fleet.base).await?;
+    scenario.drain(writer).await?;
+    let lines = subscriber.value("shop", "SELECT string_agg(line, ' ') FROM shop.notes").await?;
+    ensure!(lines.as_deref() == Some(host), "{lines:?}");
+    Ok(())
 }
 
 async fn create_database(scenario: &Scenario, writer: Side) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The SQL that agents run stays within a readable width. No formatter checks it.
+//! The SQL that agents run stays within a readable width, which no formatter checks, and within the oldest version's syntax.
 
 use anyhow::{Result, ensure};
 
@@ -23,5 +23,20 @@ fn no_sql_line_is_too_long() -> Result<()> {
         }
     }
     ensure!(too_long.is_empty(), "these lines exceed {MAX_COLUMNS} columns: {too_long:#?}");
+    Ok(())
+}
+
+/// Most tests run on version 15, which would accept these.
+#[test]
+fn no_sql_has_syntax_that_version_10_lacks() -> Result<()> {
+    let mut found = Vec::new();
+    for member in ["agent", "common", "host", "postgres"] {
+        for (name, text) in sources::under(member)? {
+            let is_newer =
+                |line: &&str| [" starts_with(", "(starts_with(", " ^@ "].iter().any(|new| line.contains(new));
+            found.extend(sources::code(&text).filter(is_newer).map(|line| format!("{name}: {line}")));
+        }
+    }
+    ensure!(found.is_empty(), "use LIKE or strpos: {found:#?}");
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::monitor::node::MonitoredNode;
 const BLOCKERS: &str = "SELECT worker.datname::text, blocker.pid
     FROM pg_stat_subscription JOIN pg_stat_activity worker USING (pid)
       JOIN pg_stat_activity blocker ON blocker.pid = ANY (pg_blocking_pids(worker.pid))
-    WHERE starts_with(subname, $1) AND worker.wait_event_type = 'Lock'
+    WHERE strpos(subname, $1) = 1 AND worker.wait_event_type = 'Lock'
       AND blocker.backend_type = 'client backend' AND blocker.application_name !~ '^pgleap(_|$)'
     ORDER BY 1, 2 LIMIT 1";
 

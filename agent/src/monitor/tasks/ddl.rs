@@ -115,10 +115,11 @@ impl Deferred {
         if session.execute(&postpone, &[&next.id]).await.with_context(context)? > 0 {
             return Ok(false);
         }
+        let key = session.expand("@hash($1::text)");
         // The server continues a statement whose agent has gone. What a user typed must not run as superuser.
         let sql = format!(
             "SELECT coalesce(facts ->> 'later', '') AS statement, coalesce((facts ->> 'index')::oid, 0) AS index, \
-               facts ? 'target' AS has_target, pg_try_advisory_lock(hashtextextended($1, 0)) AS is_free \
+               facts ? 'target' AS has_target, pg_try_advisory_lock({key}) AS is_free \
              FROM {table} WHERE id = $1::text::uuid AND outcome IN ('later', 'pending')"
         );
         let row = session.query_opt(&sql, &[&next.id]).await.with_context(context)?;

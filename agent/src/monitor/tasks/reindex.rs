@@ -14,7 +14,7 @@ const STATEMENTS: &str = r"
       WHERE indexrelid IN ($1::oid, to_regclass($2)::oid) AND indisvalid)
     SELECT 'DROP INDEX CONCURRENTLY IF EXISTS ' || c.oid::regclass
     FROM wanted w JOIN pg_index i USING (indrelid) JOIN pg_class c ON c.oid = i.indexrelid
-    WHERE NOT indisvalid AND starts_with(w.relname, substring(c.relname FROM '^(.*)_cc(?:new|old)\d*$'))
+    WHERE NOT indisvalid AND strpos(w.relname, substring(c.relname FROM '^(.*)_cc(?:new|old)\d*$')) = 1
     UNION ALL
     SELECT concat_ws(' ', 'REINDEX INDEX',
       CASE WHEN NOT indisexclusion AND current_setting('server_version_num')::int >= 120000 THEN 'CONCURRENTLY' END,

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::slot::SlotName;
 use pgleap_common::statements::{self};
 use pgleap_common::stream::Stream;
@@ -174,6 +175,12 @@ impl<'a> Publisher<'a> {
             "pg_replication_slots WHERE slot_name ~ {}",
             literal(&format!("^{}_s[0-9]+of[0-9]+$", self.slot.slot))
         )
+    }
+
+    /// Its major version.
+    pub async fn version(&self) -> Result<PgVersion> {
+        let sql = "SELECT current_setting('server_version_num')::int / 10000";
+        upstream::query(self.subscriber, self.login, &self.slot.database, sql).await.map(PgVersion)
     }
 
     /// Advances the trailing slot, unless that would release too little WAL.

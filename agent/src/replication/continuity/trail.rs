@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::unsplit;
 use pgleap_host::fence::{self, pause_window};
 use pgleap_postgres::lease::lease_any;
@@ -63,6 +64,8 @@ pub(super) struct Trail {
     /// When each slot was last advanced, and to which position.
     advanced: HashMap<String, (Instant, Lsn)>,
     successors: HashMap<String, Successor>,
+    /// The publisher's, once it is known.
+    version: Option<PgVersion>,
 }
 
 impl Trail {
@@ -138,7 +141,14 @@ impl Trail {
         safe: Lsn,
         is_busy: bool,
     ) -> Result<()> {
-        if self.successors.get(&slot.slot).is_some_and(|next| next.confirmed > safe) {
+        let version = match self.version {
+            Some(version) => version,
+            None => *self.version.insert(Publisher::of(request, slot)?.version().await?),
+        };
+        // Otherwise there are no trailing slots.
+        if !version.has(Feature::SlotCopies)
+            || self.successors.get(&slot.slot).is_some_and(|next| next.confirmed > safe)
+        {
             return Ok(());
         }
         if let Some(next) = self.successors.remove(&slot.slot) {

@@ -62,11 +62,12 @@ pub async fn inspect(
     }
     let folds = locale.is_some_and(|locale| !["C", "POSIX"].contains(&locale.name.as_str()));
 
-    let candidates = match session.query(CANDIDATES, &[&new, &(has_other_locale || old != new)]).await {
-        // The query converts names.
-        Err(_) if !facts.obstacles.is_empty() => return Ok(facts),
-        candidates => candidates.with_context(context)?,
-    };
+    let candidates =
+        match session.query(&session.expand(CANDIDATES), &[&new, &(has_other_locale || old != new)]).await {
+            // The query converts names.
+            Err(_) if !facts.obstacles.is_empty() => return Ok(facts),
+            candidates => candidates.with_context(context)?,
+        };
     for row in candidates {
         let (kind, object): (&str, String) = (row.get(0), row.get(1));
         let timeout = format!(
@@ -124,7 +125,7 @@ async fn download(session: &Session, table: &str, timeout: &str, encoding: &str)
 
 async fn unconvertible_objects(session: &Session, encoding: &str) -> Result<Vec<String>, Error> {
     session.execute("SELECT set_config('pgleap.encoding', $1, false)", &[&encoding]).await?;
-    session.batch_execute(include_str!("unconvertible.sql")).await?;
+    session.batch_execute(&session.expand(include_str!("unconvertible.sql"))).await?;
     session.query_one("SELECT current_setting('pgleap.unconvertible')::text[]", &[]).await?.try_get(0)
 }
 

@@ -25,7 +25,7 @@ keys AS (
       ORDER BY attnum) AS kinds,
     bool_or(typname = 'citext' OR concat(indexprs, indpred) ~ ':inputcollid 100\M') AS uses_locale
   FROM pg_index
-    JOIN pg_attribute ON attrelid = indexrelid AND attnum <= indnkeyatts
+    JOIN pg_attribute ON attrelid = indexrelid AND attnum <= @indnkeyatts(pg_index)
     JOIN pg_type t ON t.oid = atttypid,
     pg_get_indexdef(indexrelid, attnum, false) AS key
   WHERE $2 AND indexrelid >= 16384 AND indisunique AND indisvalid

@@ -143,7 +143,6 @@ async fn run(snapshot: &Snapshot, request: &PieceRequest, table: &SourceTable, s
         ("application_name", "pgleap_copy"),
         ("lock_timeout", "10s"),
         ("row_security", "off"),
-        ("jit", "off"),
         ("work_mem", "16MB"),
         ("enable_seqscan", "off"),
         ("enable_tidscan", "on"),

@@ -58,5 +58,5 @@ BEGIN
 END $$;
 
 CREATE EVENT TRIGGER pgleap_reorder_columns ON ddl_command_end WHEN TAG IN ('CREATE TABLE', 'CREATE FOREIGN TABLE')
-  EXECUTE FUNCTION pg_temp.reorder_columns();
+  EXECUTE PROCEDURE pg_temp.reorder_columns();
 ALTER EVENT TRIGGER pgleap_reorder_columns ENABLE ALWAYS;

@@ -83,7 +83,25 @@ pub(super) async fn dump(
         let text = session.charset().decode(&portable(&text));
         script += &if first.mode == Mode::Plain { text } else { without_files(&text) };
     }
-    Ok(script)
+    Ok(if PgVersion(wanted.major).has(Feature::Procedures) {
+        script
+    } else {
+        with_execute_procedure(&script)
+    })
+}
+
+/// Spells the function of each trigger as PostgreSQL 10 requires.
+fn with_execute_procedure(mut script: &str) -> String {
+    let mut changed = String::new();
+    while !script.is_empty() {
+        let (token, rest) = match script.strip_prefix(" EXECUTE FUNCTION ") {
+            Some(rest) => (" EXECUTE PROCEDURE ", rest),
+            None => script.split_at(token_length(script)),
+        };
+        changed += token;
+        script = rest;
+    }
+    changed
 }
 
 async fn write_archive(

@@ -38,7 +38,7 @@ const YIELD: &str = "SELECT pg_terminate_backend(held.pid) FROM pg_locks held \
     AND locktype = 'relation' AND a.application_name = 'pgleap_copy' AND a.usename = current_user";
 
 const HAS_SLOT: &str =
-    "SELECT FROM pg_replication_slots WHERE starts_with(slot_name, $1) AND database = current_database()";
+    "SELECT FROM pg_replication_slots WHERE strpos(slot_name, $1) = 1 AND database = current_database()";
 
 /// By server.
 static SNAPSHOTS: Mutex<BTreeMap<ServerId, Arc<Snapshot>>> = Mutex::const_new(BTreeMap::new());

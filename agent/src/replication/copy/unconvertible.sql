@@ -12,7 +12,7 @@ BEGIN
         UNION ALL SELECT tableoid, oid, concat(relname, ' ', pg_get_expr(relpartbound, 0)) FROM pg_class
         UNION ALL SELECT tableoid, oid, concat(typname, ' ', typdefault) FROM pg_type
         UNION ALL SELECT 'pg_type'::regclass, enumtypid, enumlabel::text FROM pg_enum
-        UNION ALL SELECT tableoid, oid, pg_get_functiondef(oid) FROM pg_proc WHERE prokind <> 'a'
+        UNION ALL SELECT tableoid, oid, pg_get_functiondef(oid) FROM pg_proc WHERE @prokind(pg_proc) <> 'a'
         UNION ALL SELECT tableoid, oid, pg_get_expr(adbin, adrelid) FROM pg_attrdef
         UNION ALL SELECT tableoid, oid, concat(conname, ' ', pg_get_expr(conbin, conrelid)) FROM pg_constraint
         UNION ALL SELECT tableoid, oid, pg_get_ruledef(oid) FROM pg_rewrite

@@ -34,8 +34,8 @@ use prost::Message as _;
 use queries::{IN_DATABASE, OF_SERVER, PASSWORDS, Query, SCOPE};
 pub use recent::Recent;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 
 /// Settings of the reading session. Reading a view's text locks the view's tables for a moment, so a table
 /// that is being altered must not block the session, and others behind it.
@@ -92,14 +92,21 @@ pub async fn read(node: &Node, databases: &[String], salt: &str) -> Result<Defin
 async fn read_with(node: &Node, databases: &[String], salt: &str, more: &[Query]) -> Result<Definitions> {
     let session = connect(node, None).await?;
     let mut all = Definitions::new();
-    read_all(&session, "", &OF_SERVER, &[], &mut all).await?;
+    read_all(&session, "", &OF_SERVER, &mut all).await?;
     if !salt.is_empty() && !node.is_remote() {
-        read_all(&session, "", &PASSWORDS, &[&salt], &mut all).await?;
+        let mut passwords = Definitions::new();
+        read_all(&session, "", &PASSWORDS, &mut passwords).await?;
+        // The salt keeps them from being compared with anything but the other cluster's reply to the same request.
+        for part in passwords.values_mut().flatten() {
+            let digest = Sha256::new().chain_update(salt).chain_update(&part.text).finalize();
+            part.text = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        }
+        all.extend(passwords);
     }
     for database in databases {
         let session = connect(node, Some(database)).await?;
-        read_all(&session, database, &IN_DATABASE, &[], &mut all).await?;
-        read_all(&session, database, more, &[], &mut all).await?;
+        read_all(&session, database, &IN_DATABASE, &mut all).await?;
+        read_all(&session, database, more, &mut all).await?;
     }
     if node.is_remote() {
         remote::omit_providers(&session, &mut all).await?;
@@ -121,17 +128,11 @@ async fn connect(node: &Node, database: Option<&str>) -> Result<Session> {
     Ok(session)
 }
 
-async fn read_all(
-    session: &Session,
-    database: &str,
-    queries: &[Query],
-    parameters: &[&(dyn ToSql + Sync)],
-    all: &mut Definitions,
-) -> Result<()> {
+async fn read_all(session: &Session, database: &str, queries: &[Query], all: &mut Definitions) -> Result<()> {
     for query in queries {
         let sql = format!("{} {}", session.expand(SCOPE), session.expand(query.sql))
             .replace("{labels}", pgleap_postgres::labels::query(session));
-        let rows = session.query(&remote::query(session, sql), parameters).await;
+        let rows = session.query(&remote::query(session, sql), &[]).await;
         let rows = rows.with_context(|| {
             let place = if database.is_empty() {
                 "the server".to_owned()

@@ -80,7 +80,7 @@ LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY 
   ON i.inhrelid = c.oid
 LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity was (.), is (.)') AS noted \
   FROM pg_description
-  WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description ^@ 'pgleap: replica identity was ') t \
+  WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description LIKE 'pgleap: replica identity was %') t \
     ON t.objoid = c.reltype",
     },
     // The newest minor releases set the option pg_attver themselves, to another value on each cluster.
@@ -120,7 +120,7 @@ WHERE r.relkind IN ('r', 'p', 'f', 'c') ORDER BY a.attrelid, a.attnum",
 FROM r JOIN pg_constraint k ON k.conrelid = r.oid
 LEFT JOIN pg_description d ON d.classoid = k.tableoid AND d.objoid = k.oid
 LEFT JOIN pg_description x ON x.classoid = 'pg_class'::regclass AND x.objoid = k.conindid AND k.contype <> 'f'
-WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0 ORDER BY k.conname",
+WHERE k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND @conparentid(k) = 0 ORDER BY k.conname",
     },
     // A constraint stands for its index. Like pg_dump, this omits what a failed concurrent build has left, except
     // with REPLICA IDENTITY FULL: the apply workers of some releases would search that index, and miss rows.
@@ -205,10 +205,10 @@ LEFT JOIN pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
     Query {
         what: "functions",
         aspects: &["definition", "owner", "comment"],
-        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
+        sql: "SELECT CASE @prokind(p) WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
             n.nspname, p.proname::text,
   '(' || oidvectortypes(p.proargtypes) || ')', '', '',
-  CASE WHEN p.prokind <> 'a' THEN rtrim(regexp_replace(pg_get_functiondef(p.oid),
+  CASE WHEN @prokind(p) <> 'a' THEN rtrim(regexp_replace(pg_get_functiondef(p.oid),
     '^ SET search_path TO .*, ''pg_pgleap''' || chr(10), '', 'n'), chr(10)) ELSE (
     SELECT concat_ws(' ', 'SFUNC', g.aggtransfn::oid::regprocedure, 'STYPE', format_type(g.aggtranstype, NULL), \
       'FINALFUNC',
@@ -222,7 +222,7 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.obji
     Query {
         what: "privileges of functions",
         aspects: &[GRANTS],
-        sql: "SELECT CASE p.prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
+        sql: "SELECT CASE @prokind(p) WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END, \
             n.nspname, p.proname::text,
   '(' || oidvectortypes(p.proargtypes) || ')', 'grants to', CASE a.grantee WHEN 0 THEN 'public' \
   ELSE pg_get_userbyid(a.grantee) END,
@@ -377,7 +377,7 @@ FROM pg_user_mappings m JOIN pg_foreign_server s ON s.oid = m.srvid",
             concat_ws(' ', CASE WHEN p.puballtables THEN 'FOR ALL TABLES' END, 'PUBLISH',
   CASE WHEN p.pubinsert THEN 'insert' END, CASE WHEN p.pubupdate THEN 'update' END, CASE \
   WHEN p.pubdelete THEN 'delete' END,
-  CASE WHEN p.pubtruncate THEN 'truncate' END, CASE WHEN @pubviaroot(p) THEN 'VIA ROOT' END)
+  CASE WHEN @pubtruncate(p) THEN 'truncate' END, CASE WHEN @pubviaroot(p) THEN 'VIA ROOT' END)
 FROM pg_publication p WHERE p.pubname !~ '^pgleap_'",
     },
     Query {
@@ -449,17 +449,15 @@ FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT 
 CROSS JOIN pg_options_to_table(s.setconfig) AS c(name, value)
 WHERE coalesce(o.rolname, '') !~ '^pgleap_' AND c.name <> 'pgleap.closed'
   AND NOT (c.name = 'default_transaction_read_only' AND EXISTS (SELECT FROM unnest(s.setconfig) x \
-    WHERE x ^@ 'pgleap.closed='))
+    WHERE x LIKE 'pgleap.closed=%'))
 ORDER BY 6",
     },
 ];
 
-/// Digests of what the server stores instead of passwords. The salt keeps them from being compared with
-/// anything but the other cluster's reply to the same request.
+/// What the server stores instead of passwords. Only digests of it may leave the agent.
 pub(super) const PASSWORDS: [Query; 1] = [Query {
     what: "passwords",
     aspects: &["password"],
-    sql: "SELECT 'password of role', '', o.rolname::text, '', '', '', \
-        encode(sha256(convert_to($1::text || o.rolpassword, 'UTF8')), 'hex')
+    sql: "SELECT 'password of role', '', o.rolname::text, '', '', '', o.rolpassword
 FROM pg_authid o WHERE o.rolpassword IS NOT NULL AND o.rolname !~ '^pgleap_'",
 }];

@@ -118,7 +118,7 @@ impl Claim {
         copy::apply(&session, own.state.clone(), Snapshot { state, ..own.clone() }, &own).await?;
 
         let sql =
-            "SELECT rolname::text FROM pg_roles WHERE starts_with(rolname, $1) OR rolname::text = ANY ($2)";
+            "SELECT rolname::text FROM pg_roles WHERE strpos(rolname, $1) = 1 OR rolname::text = ANY ($2)";
         let mut kept = Vec::new();
         for row in session.query(sql, &[&tag, &Vec::from_iter(&created)]).await.with_context(context)? {
             let drop = format!("DROP ROLE {}", ident(row.get(0)));

@@ -50,7 +50,7 @@ WHERE (s.setrole = 0 OR r.oid IS NOT NULL) AND (s.setdatabase = 0 OR d.oid IS NO
   AND (name, value) NOT IN (('wal_sender_timeout', '1441min'), ('default_transaction_read_only', 'fal'))
   AND NOT (
     s.setdatabase <> 0 AND name = 'default_transaction_read_only'
-    AND (s.setrole = 0 OR EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE starts_with(mark, 'pgleap.closed='))))
+    AND (s.setrole = 0 OR EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE mark LIKE 'pgleap.closed=%')))
 UNION ALL
 SELECT json_build_object('DatabaseOwner', datname), json_build_object('Role', pg_get_userbyid(datdba)), NULL
 FROM databases

@@ -31,7 +31,7 @@ macro_rules! slots_with {
             pg_current_wal_lsn()::text AS lsn, ",
             $spilled,
             " FROM pg_get_replication_slots() \
-             WHERE confirmed_flush_lsn IS NOT NULL AND starts_with(slot_name, 'pgleap_')"
+             WHERE confirmed_flush_lsn IS NOT NULL AND slot_name ~ '^pgleap_'"
         )
     };
 }

@@ -32,9 +32,9 @@ const STORAGE: &str = "WITH RECURSIVE part(id) AS (SELECT reltype FROM pg_class 
     SELECT concat_ws(' ', pg_relation_filepath(to_regclass($1)), CASE WHEN pg_is_in_recovery() \
           THEN (SELECT upper(lpad(to_hex(received_tli), 8, '0')) FROM pg_stat_wal_receiver) \
           ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END, \
-        (SELECT sum(hashtextextended(concat_ws(' ', e.oid, enumlabel) COLLATE \"C\", 0)) \
+        (SELECT sum(@hash(concat_ws(' ', e.oid, enumlabel) COLLATE \"C\")) \
           FROM part JOIN pg_enum e ON enumtypid = id), \
-        (SELECT sum(hashtextextended(concat_ws(' ', id, attnum, attname, atttypid) COLLATE \"C\", 0)) \
+        (SELECT sum(@hash(concat_ws(' ', id, attnum, attname, atttypid) COLLATE \"C\")) \
           FROM part JOIN pg_type t ON t.oid = id JOIN pg_attribute ON attrelid = typrelid)) AS version, \
       pg_relation_size(to_regclass($1)) AS bytes, current_setting('block_size')::int8 AS page_bytes, \
       txid_snapshot_xmin(txid_current_snapshot()) AS horizon, txid_snapshot_xmax(txid_current_snapshot()) AS next_xid";

@@ -291,10 +291,10 @@ impl Comparison {
     }
 
     fn row_text(&self) -> u32 {
-        let print_alike = [&self.publisher, &self.subscriber]
-            .iter()
-            .all(|side| PgVersion(side.node.major).has(Feature::ShortestFloats));
-        if print_alike { 0 } else { super::statement::BINARY_FLOATS }
+        let oldest = PgVersion(self.publisher.node.major.min(self.subscriber.node.major));
+        let unless = |feature, flag| if oldest.has(feature) { 0 } else { flag };
+        unless(Feature::ShortestFloats, super::statement::BINARY_FLOATS)
+            | unless(Feature::ExtendedHashes, super::statement::MD5)
     }
 
     /// Compares these tables. Returns those that could not be compared.

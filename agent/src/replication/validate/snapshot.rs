@@ -120,8 +120,9 @@ pub async fn read(
 
 impl Snapshot<'_> {
     /// Runs a query of the catalogs, whose parameter is the table's name.
-    pub async fn describe(&self, query: &str) -> Result<tokio_postgres::Row, tokio_postgres::Error> {
-        tokio_postgres::Client::query_typed_one(self.session, query, &[(&self.name, Type::TEXT)]).await
+    pub async fn describe(&self, query: &'static str) -> Result<tokio_postgres::Row, tokio_postgres::Error> {
+        let query = self.session.expand(query);
+        tokio_postgres::Client::query_typed_one(self.session, &query, &[(&self.name, Type::TEXT)]).await
     }
 }
 

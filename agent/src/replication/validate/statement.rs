@@ -1,8 +1,8 @@
 //! PURE: builds the statements that hash rows.
 //!
 //! A row is hashed as `ROW(columns by name)::text` under the "C" collation, twice with different seeds
-//! (`hashtextextended`, the same function in every major from 11). The explicit list of columns makes their
-//! order and dropped columns irrelevant. "C" makes nondeterministic collations hash by their bytes.
+//! (`hashtextextended`, the same function in every major from 11; otherwise the halves of `md5`). The explicit list of
+//! columns makes their order and dropped columns irrelevant. "C" makes nondeterministic collations hash by their bytes.
 
 use pgleap_postgres::sql::{ident, literal};
 
@@ -37,6 +37,8 @@ pub const ROW_TEXT: u32 = 1;
 pub const BINARY_FLOATS: u32 = 2;
 /// Added to either of these if the servers have different encodings: all text is hashed in UTF-8.
 pub const AS_UTF8: u32 = 4;
+/// Added if one of the servers has no other hash function than `md5`.
+pub const MD5: u32 = 8;
 
 /// The built-in types that consist of floating-point numbers: float4, float8, point, lseg, path, box, polygon, line and
 /// circle, and the arrays of the first two.
@@ -88,12 +90,17 @@ impl Column {
     /// The expression for the column in the row's text, written in this way.
     fn hashed(&self, row_text: u32) -> String {
         let column = format!("t.{}", ident(&self.name));
+        let digest = |bytes: &str| match row_text & MD5 {
+            0 => format!("pg_catalog.sha256({bytes})"),
+            _ => format!("pg_catalog.decode(pg_catalog.md5({bytes}), 'hex')"),
+        };
         match self.type_oid {
             _ if self.has_sorted_parts => include_str!("sorted_parts.sql").replace("{column}", &column),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR if row_text & AS_UTF8 != 0 => format!(
                 "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} / 4 \
                  AND pg_catalog.octet_length(pg_catalog.convert_to({column}, 'UTF8')) > {MAX_INLINE_BYTES} \
-     THEN pg_catalog.sha256(pg_catalog.convert_to({column}, 'UTF8'))::text ELSE {column}::text END"
+                 THEN {}::text ELSE {column}::text END",
+                digest(&format!("pg_catalog.convert_to({column}, 'UTF8')"))
             ),
             // The first eight bytes have the type's OID. Replication does not preserve the sign of NaN.
             _ if self.has_floats => format!(
@@ -104,13 +111,12 @@ impl Column {
             oid::CHAR => format!("{column}::int4"),
             // octet_length reads the length of a stored value from its header, and decompresses nothing.
             oid::BYTEA => format!(
-                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN pg_catalog.sha256({column}) \
-                 ELSE {column} END"
+                "CASE WHEN pg_catalog.octet_length({column}) > {MAX_INLINE_BYTES} THEN {} ELSE {column} END",
+                digest(&column)
             ),
             oid::TEXT | oid::VARCHAR | oid::BPCHAR => {
-                let [one, two] = SEEDS.map(|seed| {
-                    format!("pg_catalog.hashtextextended({column}::text COLLATE \"C\", {seed})::text")
-                });
+                let text = format!("{column}::text COLLATE \"C\"");
+                let [one, two] = [0, 1].map(|which| format!("{}::text", hash(&text, which, row_text)));
                 let (long, short) = match self.type_oid {
                     // The cast to text would cut the trailing blanks off, which takes longer than all the rest.
                     oid::BPCHAR if row_text > 0 => (format!("({one} || {two})::bpchar"), column.clone()),
@@ -148,6 +154,11 @@ impl Table {
             );
         }
         format!("ROW({})::text COLLATE \"C\"", columns.join(", "))
+    }
+
+    /// One of the two hashes of r.
+    fn hash(&self, which: usize) -> String {
+        hash("r", which, self.row_text)
     }
 
     /// The key columns as k1, k2, ...
@@ -224,8 +235,8 @@ impl Table {
                  FROM (SELECT {} AS h1, {} AS h2 FROM (SELECT {} AS r FROM {}{} OFFSET 0) AS x) \
                  AS y",
                 sum(),
-                hash(0),
-                hash(1),
+                self.hash(0),
+                self.hash(1),
                 self.row_text(),
                 self.from(),
                 self.filter(range)
@@ -238,8 +249,8 @@ impl Table {
              SELECT pg_catalog.count(*) AS rows, {} AS sum, \
              (SELECT ARRAY[{key_texts}] FROM c ORDER BY {backwards} LIMIT 1) AS last FROM c",
             self.key_names(""),
-            hash(0),
-            hash(1),
+            self.hash(0),
+            self.hash(1),
             self.range_rows(range),
             sum(),
         )
@@ -250,7 +261,7 @@ impl Table {
         format!(
             "SELECT ARRAY[{}] AS key, {} AS hash FROM ({}) AS x ORDER BY {}",
             self.key_names("::text"),
-            hash(0),
+            self.hash(0),
             self.range_rows(range),
             self.key_names("")
         )
@@ -273,7 +284,7 @@ impl Table {
             "SELECT q.asked, {} AS hash, x.version \
              FROM ROWS FROM ({}) WITH ORDINALITY AS q({}, asked), \
              LATERAL (SELECT {} AS r, t.xmin::text || t.ctid::text AS version FROM {} WHERE {} OFFSET 0) AS x",
-            hash(0),
+            self.hash(0),
             arrays.join(", "),
             self.key_names(""),
             self.row_text(),
@@ -297,7 +308,7 @@ impl Table {
         format!(
             "SELECT coalesce(pg_catalog.string_agg(pg_catalog.int8send({}) || pg_catalog.tidsend(place), ''), '') \
              FROM (SELECT {} AS r, t.ctid AS place FROM {} WHERE {filter}) AS x",
-            hash(0),
+            self.hash(0),
             self.row_text(),
             self.from()
         )
@@ -321,7 +332,7 @@ impl Table {
         format!(
             "SELECT ARRAY[{}]::text[] AS key, {} AS hash FROM (SELECT {}{} AS r FROM {} WHERE {filter}) AS x",
             self.key_names("::text"),
-            hash(0),
+            self.hash(0),
             self.key_columns(),
             self.row_text(),
             self.from()
@@ -332,8 +343,8 @@ impl Table {
         format!(
             "SELECT h1, h2, (((h1 % {buckets}) + {buckets}) % {buckets})::int4 AS b FROM \
              (SELECT {} AS h1, {} AS h2 FROM (SELECT {} AS r FROM {} OFFSET 0) AS x OFFSET 0) AS y",
-            hash(0),
-            hash(1),
+            self.hash(0),
+            self.hash(1),
             self.row_text(),
             self.from()
         )
@@ -372,9 +383,15 @@ impl Table {
     }
 }
 
-/// The hash of r with one of the two seeds.
-fn hash(which: usize) -> String {
-    format!("pg_catalog.hashtextextended(r, {})", SEEDS[which])
+/// One of the two hashes of a text, as a `bigint`.
+fn hash(text: &str, which: usize, row_text: u32) -> String {
+    match row_text & MD5 {
+        0 => format!("pg_catalog.hashtextextended({text}, {})", SEEDS[which]),
+        _ => format!(
+            "('x' || pg_catalog.substr(pg_catalog.md5({text}), {}, 16))::bit(64)::int8",
+            1 + 16 * which
+        ),
+    }
 }
 
 /// Adds the hashes. An exclusive or would not do, because a row that exists twice would vanish. `sum(bigint)`
@@ -400,8 +417,8 @@ pub fn calibration(row_text: u32) -> String {
     );
     format!(
         "SELECT r || ' hashes to ' || {} || ' and ' || {} FROM (SELECT {row} AS r) AS x",
-        hash(0),
-        hash(1)
+        hash("r", 0, row_text),
+        hash("r", 1, row_text)
     )
 }
 

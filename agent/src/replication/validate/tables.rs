@@ -39,17 +39,17 @@ keys AS (
   JOIN pg_catalog.pg_am am ON am.oid = ic.relam AND am.amname = 'btree'
   CROSS JOIN LATERAL (SELECT g.at, i.indkey[g.at - 1] AS attnum, i.indcollation[g.at - 1] AS collation,
       i.indclass[g.at - 1] AS opclass, i.indoption[g.at - 1] AS option
-    FROM pg_catalog.generate_series(1, i.indnkeyatts) AS g(at)) AS u
+    FROM pg_catalog.generate_series(1, @indnkeyatts(i)) AS g(at)) AS u
   LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = u.attnum AND u.attnum > 0
   LEFT JOIN pg_catalog.pg_opclass o ON o.oid = u.opclass
   LEFT JOIN own_types own ON own.oid = a.atttypid
   WHERE i.indisunique AND i.indisvalid AND i.indislive AND i.indpred IS NULL AND i.indexprs IS NULL
     AND (i.indisprimary OR i.indimmediate)
-  GROUP BY i.indrelid, i.indexrelid, i.indisprimary, i.indnkeyatts
+  GROUP BY i.indrelid, i.indexrelid, i.indisprimary
   HAVING bool_and(coalesce(a.attnotnull AND o.opcdefault AND u.collation = a.attcollation
       AND own.oid IS NOT NULL AND a.atttypid <> ALL ('{OBJECTS}'::oid[]), false))
     AND count(DISTINCT u.option & 1) = 1
-  ORDER BY i.indrelid, i.indisprimary DESC, i.indnkeyatts, i.indexrelid)
+  ORDER BY i.indrelid, i.indisprimary DESC, max(u.at), i.indexrelid)
 SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT string_agg(DISTINCT CASE
       WHEN co.oid = 100
@@ -137,8 +137,10 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             ));
         }
     }
+    // A caller that compares no rows does not choose a hash function.
+    let md5 = if lease.version().has(Feature::ExtendedHashes) { 0 } else { statement::MD5 };
     let calibration: String = lease
-        .query_one(&statement::calibration(request.row_text), &[])
+        .query_one(&statement::calibration(request.row_text | md5), &[])
         .await
         .with_context(context)?
         .try_get(0)
@@ -202,7 +204,8 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         calibration,
         tables,
         encoding,
-        row_text: statement::ROW_TEXT.max(request.row_text & (statement::BINARY_FLOATS | statement::AS_UTF8)),
+        row_text: statement::ROW_TEXT
+            .max(request.row_text & (statement::BINARY_FLOATS | statement::AS_UTF8 | statement::MD5)),
     })
 }
 

@@ -99,7 +99,7 @@ pub fn budget(guard: &WalGuard, retained: u64) -> mounts::Space {
 /// The WAL that pgleap's slots retain on a primary.
 async fn retained(node: &Node) -> Result<u64> {
     let sql = "SELECT greatest(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint FROM pg_replication_slots \
-        WHERE starts_with(slot_name, 'pgleap_')";
+        WHERE slot_name ~ '^pgleap_'";
     let session = lease_any(node).await?;
     let row = session.fetch_one(sql, &[]).await.with_context(|| "could not read the replication slots")?;
     session.release();

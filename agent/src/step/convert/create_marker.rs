@@ -11,8 +11,8 @@ use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::ddl::{self, Access, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
 use pgleap_postgres::ddl::{Installed, installed};
-use pgleap_postgres::identities;
 use pgleap_postgres::sql::{self, Session, ident};
+use pgleap_postgres::{identities, truncates};
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{CreateMarker, DdlPolicy, Output};
@@ -104,7 +104,9 @@ impl CreateMarkerStep {
         if session.is_remote() {
             return Ok(!self.0.inherited && listing::is_incomplete(session, &self.0.tag).await?);
         }
-        let sql = "SELECT FROM pg_publication WHERE pubname::text = $1 AND puballtables";
+        let sql = "SELECT FROM pg_publication p WHERE pubname::text = $1 AND (puballtables OR NOT EXISTS ( \
+            SELECT FROM pg_publication_rel \
+            WHERE prpubid = p.oid AND prrelid = to_regclass(quote_ident($1) || '.marker')))";
         Ok(!self.0.inherited
             && installed(session, &self.0.tag).await? == Installed::Current
             && session
@@ -124,6 +126,7 @@ impl CreateMarkerStep {
             SchemaState::Ours { ddl: false, .. } => {}
             SchemaState::Ours { ddl: true, .. } => {
                 if installed(&session, &self.0.tag).await? == Installed::Current {
+                    truncates::unwatch(&session, &self.0.tag).await?;
                     session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(context)?;
                 }
                 session.batch_execute(&ddl::restore_timeouts(&self.0.tag)).await.with_context(context)?;
@@ -156,7 +159,13 @@ impl CreateMarkerStep {
         for database in &self.0.databases {
             let session = self.connect(database).await?;
             match self.schema_state(&session, database).await? {
-                SchemaState::Ours { .. } if self.lacks_list(&session).await? => missing.push(database),
+                SchemaState::Ours { .. }
+                    if self.lacks_list(&session).await?
+                        || !self.0.inherited
+                            && truncates::missing(&session, &self.0.tag).await?.is_some() =>
+                {
+                    missing.push(database)
+                }
                 SchemaState::Ours { marker: true, ddl } if ddl || self.policy().is_none() => {}
                 SchemaState::Missing | SchemaState::Ours { .. } => missing.push(database),
                 SchemaState::Foreign => {
@@ -281,6 +290,9 @@ impl Step for CreateMarkerStep {
                 listed.with_context(|| {
                     format!("could not list the published tables of database \"{database}\"")
                 })?;
+            }
+            if schema_state != SchemaState::Foreign {
+                truncates::watch(&session, &self.0.tag).await?;
             }
         }
         cx.report.progress(total, total, "databases", "");

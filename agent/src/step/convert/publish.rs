@@ -13,8 +13,8 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
 use pgleap_host::state::readers;
 use pgleap_postgres::ddl::{self, Installed};
-use pgleap_postgres::identities;
 use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::{identities, truncates};
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, Publish};
 use pgleap_system::context::Context;
@@ -84,7 +84,8 @@ impl PublishStep {
     async fn publication_state(&self, session: &Session, database: &str) -> Result<PublicationState> {
         // Where DDL is replicated, the publication lists its tables.
         let listed = identities::is_there(session, &self.0.publication).await?;
-        let sql = "SELECT (puballtables OR $2) AND pubinsert AND pubupdate AND pubdelete AND pubtruncate \
+        let sql = "SELECT (puballtables AND @pubtruncate(pg_publication) OR $2) \
+            AND pubinsert AND pubupdate AND pubdelete \
             AND NOT @pubviaroot(pg_publication) \
                    AND pg_get_userbyid(pubowner) = current_user FROM pg_publication WHERE pubname::text = $1";
         let row = session.query_opt(&session.expand(sql), &[&self.0.publication, &listed]).await;
@@ -148,6 +149,7 @@ impl PublishStep {
             if !self.is_published(&session, database).await?
                 || !identities::is_kept(&session, &self.0.publication).await?
                 || listing::is_incomplete(&session, &self.0.publication).await?
+                || truncates::missing(&session, statements::schema_of(&self.0.publication)).await?.is_some()
             {
                 missing.push(database);
             }
@@ -196,11 +198,12 @@ impl Step for PublishStep {
                 }
                 continue;
             }
+            let schema = statements::schema_of(&self.0.publication);
+            truncates::watch(&session, schema).await?;
             if published {
                 continue;
             }
-            let create = statements::create_publication(&self.0.publication);
-            let schema = statements::schema_of(&self.0.publication);
+            let create = statements::create_publication(session.version(), &self.0.publication);
             if ddl::installed(&session, schema).await? != Installed::Current {
                 session.batch_execute(&create).await.with_context(context)?;
                 continue;

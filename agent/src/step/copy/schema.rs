@@ -242,7 +242,7 @@ impl Request<'_> {
         let drop = async |database: &str| {
             let block = format!(
                 "DECLARE name text; BEGIN \
-                 FOR name IN SELECT datname FROM pg_database WHERE datistemplate AND starts_with(datname, {}) \
+                 FOR name IN SELECT datname FROM pg_database WHERE datistemplate AND strpos(datname, {}) = 1 \
                  LOOP EXECUTE format('ALTER DATABASE %I IS_TEMPLATE false', name); END LOOP; END",
                 literal(&self.cluster.tag)
             );

@@ -9,7 +9,7 @@ DECLARE
     WHERE datname = 'postgres' AND rolcreaterole AND NOT {is_providers});
   item record;
 BEGIN
-  IF NOT starts_with(listed, '[') THEN
+  IF listed NOT LIKE '[%' THEN
     RETURN;
   END IF;
   FOR item IN

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::Feature;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::fence;
 use pgleap_postgres::ddl::{self, Installed};
@@ -93,6 +94,13 @@ impl Background {
         let (timeout, name) = (STEP_TIMEOUT.as_millis(), sql::literal(slot));
         let from = slots::find(&session, slot).await?.map_or(0, |slot| slot.confirmed.0);
         let to = Lsn(from + MAX_WAL_STEP);
+        if !session.version().has(Feature::SlotAdvance) {
+            // Patroni or a switchover creates it again.
+            if to < neighbors::wal_position(&session).await? {
+                slots::drop(&session, slot, Evidence::Replicated).await?;
+            }
+            return Ok(());
+        }
         let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!("SET statement_timeout = {timeout}; SELECT {advance}({name}, '{to}')");
         session

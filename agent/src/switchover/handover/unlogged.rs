@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use pgleap_postgres::ddl::{self, Installed};
-use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::sql::{Session, ident};
 use pgleap_postgres::{subscriptions, unlogged};
 use pgleap_proto::handover::{MAX_UNLOGGED_BYTES, UNLOGGED_TABLES};
 use pgleap_proto::traffic::{Handover, RowBatch, SideDatabase, UnloggedRowsRequest, UnloggedTable};
@@ -92,12 +92,8 @@ pub(super) async fn copy_all(
     tables: Vec<&UnloggedTable>,
 ) -> Result<()> {
     // An earlier copy must not overwrite a later one.
-    let lock = session
-        .batch_execute(&format!(
-            "SELECT pg_advisory_lock(hashtextextended({}, 0))",
-            literal(&view.cluster.tag)
-        ))
-        .await;
+    let lock = session.expand("SELECT pg_advisory_lock(@hash($1::text))");
+    let lock = session.execute(&lock, &[&view.cluster.tag]).await;
     lock.with_context(|| "could not wait for an earlier copy")?;
     let (own, bytes) = unlogged::list(session).await?;
     overwrite::check(view, session, (UNLOGGED_TABLES, database), bytes == 0).await?;

@@ -120,7 +120,7 @@ const REFERENCES: &str = "SELECT k.conname::text, format('%I.%I', n.nspname, t.r
      JOIN pg_class t ON t.oid = k.confrelid JOIN pg_namespace n ON n.oid = t.relnamespace \
      WHERE k.contype = 'f' AND k.conrelid = $1 \
        AND NOT EXISTS (SELECT FROM pg_constraint parent \
-         WHERE parent.oid = k.conparentid AND parent.conrelid = k.conrelid) \
+         WHERE parent.oid = @conparentid(k) AND parent.conrelid = k.conrelid) \
      GROUP BY k.oid, k.conname, n.nspname, t.relname, t.relowner";
 
 /// Refuses rows whose foreign keys refer to missing rows. The server checks foreign keys by triggers, which
@@ -134,7 +134,7 @@ async fn refuse_dangling(
 ) -> Result<()> {
     let name = name_of(table);
     let context = || format!("could not check the foreign keys of table {name}");
-    for key in session.query(REFERENCES, &[&local.oid]).await.with_context(context)? {
+    for key in session.query(&session.expand(REFERENCES), &[&local.oid]).await.with_context(context)? {
         let (constraint, other, other_owner, columns, same): (&str, &str, &str, Vec<&str>, &str) =
             (key.get(0), key.get(1), key.get(2), key.get(3), key.get(4));
         let sql = format!(

@@ -21,6 +21,7 @@ CREATE INDEX ON {schema}.ddl (at) WHERE outcome <> 'done';
 CREATE TABLE {schema}.by_hand (id uuid PRIMARY KEY);
 
 -- The contents of a table: a row with `columns`, rows with a batch in `present`, and a row with neither.
+-- A row with both stands for TRUNCATE (truncate.sql).
 -- Without `of_table`, `columns` is the name of a table that row_security.sql announces.
 CREATE TABLE {schema}.copied (
   id uuid PRIMARY KEY DEFAULT @random_uuid(), of_schema name, of_table name, columns text[], present text[]
@@ -62,7 +63,7 @@ CREATE FUNCTION {schema}.apply() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
   RAISE 'pgleap: the installation is incomplete';
 END $$;
-CREATE TRIGGER apply BEFORE INSERT ON {schema}.ddl FOR EACH ROW EXECUTE FUNCTION {schema}.apply();
+CREATE TRIGGER apply BEFORE INSERT ON {schema}.ddl FOR EACH ROW EXECUTE PROCEDURE {schema}.apply();
 ALTER TABLE {schema}.ddl ENABLE REPLICA TRIGGER apply;
 
 -- So that pg_dump can see the schema.

@@ -40,7 +40,7 @@ DECLARE
     'roles', (
       SELECT jsonb_object_agg(rolname, oid)
       FROM pg_authid
-      WHERE oid >= 16384 AND NOT starts_with(rolname, {schema_name})
+      WHERE oid >= 16384 AND strpos(rolname, {schema_name}) <> 1
         AND (rolname = role OR strpos(lowered, lower(replace(rolname, '"', '""'))) > 0)
     ));
 BEGIN
@@ -150,7 +150,7 @@ BEGIN
     END IF;
     INSERT INTO {schema}.local_changes (key) SELECT key FROM (
       SELECT key FROM {schema}.describe_all(objects) WHERE coalesce({schema}.is_written(xmin, cmin, span),
-        tag <> 'CREATE INDEX' AND (tag ^@ 'CREATE' OR sources[1] ->> 'outline' ~* '\m(OWNER|RENAME|SCHEMA|VALUE)\M'))
+        tag <> 'CREATE INDEX' AND (tag LIKE 'CREATE%' OR sources[1] ->> 'outline' ~* '\m(OWNER|RENAME|SCHEMA|VALUE)\M'))
       UNION SELECT jsonb_object_keys(dropped -> 'keys')) AS changed WHERE NOT {schema}.is_local(key);
     RETURN;
   ELSIF {schema}.policy() = 'refuse' THEN
@@ -248,7 +248,7 @@ BEGIN
     is_temporary := NOT FOUND;
     -- In a string of several statements, this one has to be counted.
     IF is_temporary AND strpos(context, ';') = 0
-      AND (split_part(context, E'\n', 2) ^@ 'SQL ' OR strpos(rtrim(current_query(), E'; \n'), ';') = 0)
+      AND (split_part(context, E'\n', 2) LIKE 'SQL %' OR strpos(rtrim(current_query(), E'; \n'), ';') = 0)
     THEN
       RETURN;
     END IF;
@@ -361,7 +361,7 @@ BEGIN
   FROM pg_event_trigger_dropped_objects()
   WHERE NOT is_temporary AND {schema}.is_replicated(schema_name) AND object_identity !~ ' (on|for) pg_temp'
     AND object_type <> 'large object'
-    AND (original AND (TG_TAG ^@ 'DROP' OR object_type ~ 'column|constraint|^publication')
+    AND (original AND (TG_TAG LIKE 'DROP%' OR object_type ~ 'column|constraint|^publication')
       OR object_type IN ('table', 'table column', 'materialized view', 'sequence')
       -- DROP OWNED names a multirange type only before version 17.
       OR object_type = 'type' AND TG_TAG = 'DROP OWNED')

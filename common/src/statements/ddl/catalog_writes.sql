@@ -34,15 +34,20 @@ BEGIN
   PERFORM {schema}.invalidate(tables);
 END $$;
 
--- Drops the triggers that call this function. The caller keeps DDL away from their tables.
-CREATE FUNCTION {schema}.drop_internal_triggers(function regproc) RETURNS void LANGUAGE plpgsql AS $$
+-- The caller keeps DDL away from their tables.
+CREATE FUNCTION {schema}.drop_triggers(triggers oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE tables oid[];
 BEGIN
-  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid = function RETURNING oid, tgrelid),
+  WITH gone AS (DELETE FROM pg_trigger WHERE oid = ANY (triggers) RETURNING oid, tgrelid),
     dependencies AS (DELETE FROM pg_depend USING gone WHERE classid = 'pg_trigger'::regclass AND objid = gone.oid)
   SELECT array_agg(tgrelid) INTO tables FROM gone;
   PERFORM {schema}.invalidate(tables);
 END $$;
+
+-- The same for the triggers that call this function.
+CREATE FUNCTION {schema}.drop_internal_triggers(function regproc) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.drop_triggers(ARRAY(SELECT oid FROM pg_trigger WHERE tgfoid = function))
+$$;
 
 CREATE FUNCTION {schema}.drop_publication_entries(entries oid[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -139,7 +144,7 @@ DECLARE
 BEGIN
   WITH RECURSIVE family(id, relation) AS (
     SELECT oid, conrelid FROM pg_constraint WHERE conrelid = of_table AND conname = foreign_key AND contype = 'f'
-    UNION SELECT k.oid, conrelid FROM family JOIN pg_constraint k ON conparentid = id)
+    UNION SELECT k.oid, conrelid FROM family JOIN pg_constraint k ON @conparentid(k) = id)
   SELECT array_agg(id), array_agg(relation) INTO keys, tables FROM family;
   -- The lock of VALIDATE CONSTRAINT would make replication wait for a concurrent index build.
   PERFORM {schema}.lock_tables(tables, 'ROW EXCLUSIVE');
@@ -233,6 +238,9 @@ END $$;
 CREATE FUNCTION {schema}.list_all_tables() RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   UPDATE pg_publication SET puballtables = false WHERE pubname IN ({subscriptions}) AND puballtables;
+  IF NOT @replicates_truncate() AND {schema}.major() > 10 THEN
+    UPDATE pg_publication SET pubtruncate = false WHERE pubname IN ({subscriptions}) AND pubtruncate;
+  END IF;
   PERFORM {schema}.list({schema}.unlisted(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND oid >= 16384)));
 END $$;
 

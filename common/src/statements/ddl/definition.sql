@@ -252,7 +252,8 @@ LANGUAGE sql STABLE {portable} AS $$
         UNION ALL
         SELECT tableoid, oid, nullif(CASE conrelid WHEN id THEN confrelid ELSE conrelid END, 0)
         FROM pg_constraint
-        WHERE id IN (conrelid, confrelid) AND (contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND conparentid = 0)
+        WHERE id IN (conrelid, confrelid)
+          AND (contype IN ('c', 'p', 'u', 'x') OR contype = 'f' AND @conparentid(pg_constraint) = 0)
         UNION ALL SELECT tableoid, oid, NULL FROM pg_trigger
         WHERE tgrelid = id AND NOT tgisinternal AND @tgparentid(pg_trigger) = 0
         UNION ALL SELECT tableoid, oid, NULL FROM pg_rewrite WHERE ev_class = id
@@ -416,10 +417,11 @@ LANGUAGE sql STABLE {portable} AS $$
       CASE c.relkind WHEN 'p' THEN pg_get_userbyid(c.relowner) END,
       CASE conrelid WHEN id THEN confrelid ELSE conrelid END
     FROM pg_constraint k JOIN pg_class c ON c.oid = conrelid, LATERAL (SELECT conrelid::regclass) AS t(of_table)
-    WHERE contype = 'f' AND conparentid = 0 AND id IN (conrelid, confrelid)
+    WHERE contype = 'f' AND @conparentid(k) = 0 AND id IN (conrelid, confrelid)
   )
   SELECT replace(key, '"', ''),
-    replace(CASE WHEN key ^@ 'comment ' OR stage = 6 THEN statement ELSE {schema}.normalized(statement) END, '"', ''),
+    replace(CASE WHEN key LIKE 'comment %' OR stage = 6 THEN statement ELSE {schema}.normalized(statement) END,
+      '"', ''),
     stage, statement, removal, role, CASE WHEN other IS NOT NULL THEN {schema}.names(ARRAY[other]) -> 0 END
   FROM part
 $$;
@@ -507,7 +509,7 @@ $$;
 
 CREATE FUNCTION {schema}.run_part(part jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-  IF part ->> 'role' IS NULL THEN EXECUTE part ->> 'statement';
+  IF part ->> 'role' IS NULL THEN EXECUTE {schema}.in_own_syntax(part ->> 'statement');
   ELSE PERFORM {schema}.run_as((part ->> 'role')::name, part ->> 'statement', '{"search_path": "pg_catalog"}'); END IF;
   -- See `screen_part`.
   IF part ? 'validated' THEN
@@ -597,21 +599,21 @@ BEGIN
   END LOOP;
   -- Partitions come first, so that the parent's indexes and constraints adopt theirs.
   FOR one IN
-    SELECT DISTINCT (p -> 'stage')::int AS stage, r.at, r.id
+    SELECT DISTINCT (p ->> 'stage')::int AS stage, r.at, r.id
     FROM unnest(ids, wanted) WITH ORDINALITY AS r(id, parts, at), jsonb_array_elements(r.parts) AS p
-    WHERE NOT before_copy OR (p -> 'stage')::int < 10
+    WHERE NOT before_copy OR (p ->> 'stage')::int < 10
     ORDER BY 1, 2 DESC
   LOOP
     FOREACH definition IN ARRAY ARRAY(
       SELECT p FROM jsonb_array_elements(wanted[one.at]) AS p
-      WHERE (p -> 'stage')::int = one.stage
+      WHERE (p ->> 'stage')::int = one.stage
         AND (p ->> 'key', p ->> 'state') NOT IN (SELECT key, state FROM {schema}.parts(one.id))
         AND NOT {schema}.is_unusable({schema}.relation(p -> 'other'), ids)
     ) LOOP
-      CONTINUE WHEN definition ->> 'key' ^@ 'MAINTAIN ' AND current_setting('server_version_num')::int < 170000;
-      CONTINUE WHEN definition ->> 'key' ^@ 'compression ' AND {schema}.major() < 14;
-      CONTINUE WHEN definition ->> 'key' ^@ 'unlogged sequence ' AND {schema}.major() < 15;
-      CONTINUE WHEN definition ->> 'key' ^@ 'unvalidated not null ' AND {schema}.major() < 18;
+      CONTINUE WHEN definition ->> 'key' LIKE 'MAINTAIN %' AND current_setting('server_version_num')::int < 170000;
+      CONTINUE WHEN definition ->> 'key' LIKE 'compression %' AND {schema}.major() < 14;
+      CONTINUE WHEN definition ->> 'key' LIKE 'unlogged sequence %' AND {schema}.major() < 15;
+      CONTINUE WHEN definition ->> 'key' LIKE 'unvalidated not null %' AND {schema}.major() < 18;
       PERFORM {schema}.run_part(definition);
     END LOOP;
   END LOOP;

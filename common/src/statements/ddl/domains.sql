@@ -18,7 +18,8 @@ DECLARE
   definition text;
 BEGIN
   FOREACH id IN ARRAY ARRAY(SELECT oid FROM pg_constraint k
-    WHERE contypid >= 16384 AND contype = 'c' AND NOT convalidated AND pg_get_constraintdef(oid) ^@ prefix <> is_relaxed
+    WHERE contypid >= 16384 AND contype = 'c' AND NOT convalidated
+      AND (strpos(pg_get_constraintdef(oid), prefix) = 1) <> is_relaxed
       AND {schema}.is_replicated(connamespace::regnamespace::text)
       -- Adding the constraint evaluates nothing, except that a literal of a user's type could run that user's code.
       AND NOT EXISTS (SELECT FROM pg_depend
@@ -35,7 +36,7 @@ BEGIN
     WHERE oid = id AND NOT convalidated FOR UPDATE OF pg_constraint;
     CONTINUE WHEN NOT FOUND;
     definition := left(pg_get_constraintdef(id), -length(' NOT VALID'));
-    CONTINUE WHEN definition ^@ prefix = is_relaxed;
+    CONTINUE WHEN (strpos(definition, prefix) = 1) = is_relaxed;
     definition := CASE WHEN is_relaxed THEN prefix || substr(definition, length('CHECK (') + 1) || ')'
       ELSE 'CHECK (' || left(substr(definition, length(prefix) + 1), -1) END;
     BEGIN

@@ -30,14 +30,15 @@ CREATE FUNCTION {schema}.key(type text, identity text) RETURNS text LANGUAGE sql
 $$;
 
 CREATE FUNCTION {schema}.key(class oid, id oid, sub_id int DEFAULT 0) RETURNS text LANGUAGE plpgsql STABLE AS $$
-DECLARE object record := pg_identify_object(class, id, sub_id);
+DECLARE object record;
 BEGIN
+  object := pg_identify_object(class, id, sub_id);
   RETURN {schema}.key(object.type, object.identity);
 END $$;
 
 -- Whether objects in this schema are replicated.
 CREATE FUNCTION {schema}.is_replicated(of_schema text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
-  SELECT coalesce(of_schema, '') !~ '^pg_(toast_)?temp' AND NOT starts_with(coalesce(of_schema, ''), {schema_name})
+  SELECT coalesce(of_schema, '') !~ '^pg_(toast_)?temp' AND strpos(coalesce(of_schema, ''), {schema_name}) <> 1
 $$;
 
 -- On a remote node, pgleap's triggers are ordinary ones. Users can choose the same names, but not these functions.
@@ -254,7 +255,8 @@ BEGIN
             e.alter_column || CASE WHEN a.attnotnull THEN 'SET' ELSE 'DROP' END || ' NOT NULL'),
           (': default definition', coalesce({schema}.normalized(e.expression), ''),
             CASE WHEN @attgenerated(a) = '' THEN e.alter_column || 'SET DEFAULT ' || e.expression END),
-          (': value in existing rows', CASE WHEN a.atthasmissing THEN array_to_string(a.attmissingval, '') END, NULL),
+          (': value in existing rows', CASE WHEN @atthasmissing(a) THEN array_to_string(@attmissingval(a), '') END,
+            NULL),
           (': privileges', CASE WHEN a.attacl IS NULL THEN '' ELSE {schema}.privileges(a.attacl) END, NULL)
       ) AS p(aspect, state, repair)
     WHERE a.attrelid = id AND a.attnum > 0 AND NOT a.attisdropped AND p.state IS NOT NULL;
@@ -277,7 +279,7 @@ BEGIN
           'JOIN pg_constraint p ON p.oid = k.conparentid AND p.conrelid <> k.conrelid '
           'WHERE k.conrelid = %L::regclass AND k.contype = ''f'' AND p.conname = %L); END',
           alter_table || ' RENAME CONSTRAINT ', ' TO ' || quote_ident(k.conname), id::regclass, parent.conname))
-    FROM pg_constraint k JOIN pg_constraint parent ON parent.oid = k.conparentid
+    FROM pg_constraint k JOIN pg_constraint parent ON parent.oid = @conparentid(k)
     WHERE k.conrelid = id AND k.contype = 'f' AND parent.conrelid <> id;
   -- NOT NULL is a constraint only from version 18 on.
   RETURN QUERY
@@ -285,7 +287,7 @@ BEGIN
       format('%s ADD CONSTRAINT %I %s', alter_table, k.conname, definition)
         || concat(CASE WHEN k.contype IN ('p', 'u', 'x') THEN '; ' || {schema}.move_index(k.conindid) END)
     FROM pg_constraint k, pg_get_constraintdef(k.oid) AS definition
-    WHERE k.conrelid = id AND (k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND k.conparentid = 0);
+    WHERE k.conrelid = id AND (k.contype IN ('c', 'p', 'u', 'x') OR k.contype = 'f' AND @conparentid(k) = 0);
   RETURN QUERY
     SELECT {schema}.key(c.tableoid, c.oid) || ': definition', {schema}.normalized(definition), written.xmin,
       written.cmin, CASE c.reltablespace WHEN 0 THEN definition ELSE {schema}.create_index(c.oid) END
@@ -364,7 +366,7 @@ BEGIN
         NULL
       FROM pg_constraint WHERE conrelid = 0 AND contypid = id AND contype = 'c';
     RETURN QUERY SELECT p.* FROM pg_type t, {schema}.describe_relation(t.typrelid, object) AS p
-      WHERE t.oid = id AND t.typrelid <> 0 AND starts_with(p.key, object || ' column ');
+      WHERE t.oid = id AND t.typrelid <> 0 AND strpos(p.key, object || ' column ') = 1;
   WHEN 'pg_statistic_ext'::regclass THEN
     RETURN NEXT (object || ': definition', {schema}.normalized(pg_get_statisticsobjdef(id)), NULL::xid, NULL::cid,
       NULL::text);
@@ -421,7 +423,7 @@ BEGIN
             AND NOT (has_long_floats AND {schema}.has_equal_floats(e.value, states ->> e.key))
         -- VACUUM FULL, which is not replicated, writes that value into the rows.
         ELSE e.key !~ ': value in existing rows$'
-          AND NOT EXISTS (SELECT FROM unnest(absent) AS m WHERE e.key = m OR e.key ^@ (m || ': '))
+          AND NOT EXISTS (SELECT FROM unnest(absent) AS m WHERE e.key = m OR strpos(e.key, m || ': ') = 1)
       END
       UNION ALL
       SELECT s.key, 'unchanged', 'changed'
@@ -430,7 +432,7 @@ BEGIN
       UNION ALL
       SELECT d.key, 'kept', 'dropped' FROM jsonb_each(replay -> 'dropped') AS d
       WHERE NOT facts -> 'dropped' ? d.key AND d.key !~ '^(table constraint|domain constraint|default value) '
-        AND NOT (d.key ^@ 'type ' AND d.value = 'false')
+        AND NOT (d.key LIKE 'type %' AND d.value = 'false')
       UNION ALL
       SELECT d.key, 'dropped', 'kept' FROM jsonb_each(facts -> 'dropped') AS d
       WHERE d.value = 'true' AND NOT replay -> 'dropped' ? d.key

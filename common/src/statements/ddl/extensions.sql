@@ -5,7 +5,7 @@
 CREATE FUNCTION {schema}.script_depth(change int) RETURNS int LANGUAGE plpgsql AS $$
 DECLARE
   key text := 'script depth ' || statement_timestamp();
-  depth int := greatest(coalesce({schema}.recall(key)::int, 0) + change, 0);
+  depth int := greatest(coalesce({schema}.recall(key)::text::int, 0) + change, 0);
 BEGIN
   IF change <> 0 THEN PERFORM {schema}.remember(key, to_jsonb(depth)); END IF;
   RETURN depth;

@@ -5,16 +5,17 @@
 -- gets a key of its own, which its parent then adopts.
 CREATE FUNCTION {schema}.drop_partitioned_key(key oid) RETURNS jsonb[] LANGUAGE plpgsql AS $$
 DECLARE
-  root pg_constraint := (SELECT k FROM pg_constraint k WHERE oid = key);
+  root pg_constraint;
   parts jsonb[];
 BEGIN
+  SELECT * INTO root FROM pg_constraint WHERE oid = key;
   WITH RECURSIVE family(id, relation, name, depth) AS (
     SELECT key, root.conrelid::regclass, root.conname, 0
     -- As on the publisher, a partition's key gets its parent's name unless that is taken.
     UNION ALL SELECT k.oid, k.conrelid::regclass,
       CASE WHEN name IN (SELECT conname FROM pg_constraint WHERE conrelid = k.conrelid) THEN k.conname ELSE name END,
       depth + 1
-    FROM family JOIN pg_constraint k ON k.conparentid = id AND k.conrelid <> relation)
+    FROM family JOIN pg_constraint k ON @conparentid(k) = id AND k.conrelid <> relation)
   SELECT array_agg(jsonb_build_object('role', role, 'statement', statement) ORDER BY depth DESC, id, step) INTO parts
   FROM family JOIN pg_class c ON c.oid = relation, LATERAL (VALUES
     (1, pg_get_userbyid(relowner), format('ALTER TABLE %s ADD CONSTRAINT %I %s %s',
@@ -45,7 +46,7 @@ DECLARE
 BEGIN
   -- A partitioned table that references itself is empty, so its validation succeeds.
   FOR key IN SELECT k.oid, conrelid, conname, relkind FROM pg_constraint k JOIN pg_class c ON c.oid = conrelid
-    WHERE contype = 'f' AND convalidated AND conparentid = 0 AND confrelid = ANY (referenced)
+    WHERE contype = 'f' AND convalidated AND @conparentid(k) = 0 AND confrelid = ANY (referenced)
       AND NOT (relkind = 'p' AND conrelid = confrelid)
   LOOP
     IF drops_keys AND key.relkind = 'p' THEN

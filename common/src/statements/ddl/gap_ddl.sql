@@ -80,7 +80,7 @@ DECLARE
   may_be_open boolean;
 BEGIN
   SELECT * INTO slot FROM pg_replication_slots
-  WHERE slot_name::text = request ->> 'slot' AND database = current_database() AND starts_with(slot_name, {schema_name})
+  WHERE slot_name::text = request ->> 'slot' AND database = current_database() AND strpos(slot_name, {schema_name}) = 1
     AND confirmed_flush_lsn IS NOT NULL AND restart_lsn IS NOT NULL;
   IF NOT FOUND THEN RAISE 'the replication slot of the subscription is missing or invalid'; END IF;
   SELECT array_agg(id), bool_or((facts ->> 'lsn')::pg_lsn >= slot.restart_lsn) INTO missed, may_be_open
@@ -140,8 +140,9 @@ $$;
 -- Inserts a row as the apply worker would have, so the statement runs in the sandbox of its role, and is verified.
 CREATE FUNCTION {schema}.replay_missed(missed jsonb) RETURNS void LANGUAGE plpgsql {settings}
 SET session_replication_role = replica SET pgleap.local = 'off' SET lock_timeout = '5s' AS $$
-DECLARE entry {schema}.ddl := jsonb_populate_record(NULL::{schema}.ddl, missed || '{"outcome": "missed"}');
+DECLARE entry {schema}.ddl;
 BEGIN
+  entry := jsonb_populate_record(NULL::{schema}.ddl, missed || '{"outcome": "missed"}');
   IF NOT {schema}.is_subscriber() OR NOT {schema}.admit(entry) THEN RETURN; END IF;
   UPDATE {schema}.ddl SET facts = facts - 'checked' || '{"replayed": true}' WHERE outcome <> 'done' AND tag = 'GAP';
   IF NOT FOUND THEN RETURN; END IF;

@@ -25,6 +25,7 @@ END $$;
 -- not published yet because others have locked them.
 CREATE FUNCTION {schema}.maintain(is_publisher boolean)
 RETURNS text LANGUAGE plpgsql {settings} SET lock_timeout = '100ms' AS $$
+DECLARE unwatched text;
 BEGIN
   DELETE FROM {schema}.state
   WHERE ctid = ANY (ARRAY(
@@ -41,6 +42,7 @@ BEGIN
   PERFORM {schema}.repair_catalogs();
   -- Also on the subscriber, which needs the triggers as soon as it becomes the publisher.
   PERFORM {schema}.watch_truncates();
+  unwatched := nullif(array_to_string(({schema}.watch_remaining_tables())[:20]::regclass[], ', '), '');
   -- An older server cannot tell whether the other one needs the announcements. It assumes so for a rollback.
   PERFORM {schema}.watch_forced(ARRAY(SELECT oid FROM pg_class WHERE relforcerowsecurity))
   WHERE {schema}.major() >= 16
@@ -56,5 +58,5 @@ BEGIN
     RETURN NULL;
   END IF;
   PERFORM {schema}.send_changed_owners(), {schema}.send_clustered_indexes(), {schema}.drop_equality();
-  RETURN {schema}.publish_missing();
+  RETURN coalesce({schema}.publish_missing(), unwatched);
 END $$;

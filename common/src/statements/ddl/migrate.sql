@@ -5,7 +5,7 @@ DECLARE statement text;
 BEGIN
   FOREACH statement IN ARRAY ARRAY(
     SELECT format('DROP EVENT TRIGGER %I', evtname)
-    FROM pg_event_trigger WHERE starts_with(evtname, '!' || {schema_name})
+    FROM pg_event_trigger WHERE strpos(evtname, '!' || {schema_name}) = 1
     UNION ALL
     SELECT format('DROP FUNCTION %s CASCADE', oid::regprocedure)
     FROM pg_proc

@@ -2,13 +2,16 @@
 
 -- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table
 -- that one of them references. So an internal trigger of that table announces the TRUNCATE.
--- The row-level triggers of row_security.sql have the same function, and so the same upkeep.
+-- The triggers of row_security.sql and truncate.sql have the same function, and so the same upkeep.
 CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
   IF TG_LEVEL = 'ROW' THEN
     PERFORM {schema}.announce_forced(TG_RELID);
     IF TG_OP = 'DELETE' THEN RETURN OLD; END IF;
     RETURN NEW;
+  ELSIF TG_WHEN = 'AFTER' THEN
+    PERFORM {schema}.send_truncate(TG_RELID);
+    RETURN NULL;
   END IF;
   PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('truncated', {schema}.names(ARRAY[TG_RELID]) -> 0),
     NULL)
@@ -34,7 +37,7 @@ DECLARE
 BEGIN
   FOREACH referenced IN ARRAY {schema}.logged(ARRAY(
     SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
-    WHERE contype = 'f'
+    WHERE contype = 'f' AND @replicates_truncate()
       AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce AND tgtype = 34)
   ))
   LOOP
@@ -138,7 +141,7 @@ BEGIN
     -- ANALYZE uses the operator too, so long values are compared as bytes.
     EXECUTE format(
       'CREATE FUNCTION {schema}.is_identical(%1$s, %1$s) RETURNS boolean IMMUTABLE STRICT %2$s; '
-      'CREATE OPERATOR {schema}.=== (FUNCTION = {schema}.is_identical, LEFTARG = %1$s, RIGHTARG = %1$s); '
+      'CREATE OPERATOR {schema}.=== (PROCEDURE = {schema}.is_identical, LEFTARG = %1$s, RIGHTARG = %1$s); '
       'CREATE OPERATOR CLASS {schema}.%1$s DEFAULT FOR TYPE %1$s USING hash AS OPERATOR 1 {schema}.===',
       one.typname,
       CASE one.typlen

@@ -83,7 +83,7 @@ DECLARE
   horizon bigint := txid_snapshot_xmin(txid_current_snapshot()) & 4294967295;
   -- An object may have been created and given to the bootstrap superuser in between, so statements count too.
   digest text := (
-    SELECT concat_ws(' ', sum(hashtextextended(concat_ws(' ', class, id, owner), 0)),
+    SELECT concat_ws(' ', sum(@hash(concat_ws(' ', class, id, owner))),
       (SELECT count(*) FROM {schema}.ddl WHERE tag NOT IN ('REASSIGN OWNED', 'CLUSTER', 'TRUNCATE')))
     FROM {schema}.owned()
   );
@@ -105,9 +105,10 @@ END $$;
 
 CREATE FUNCTION {schema}.set_owner(class oid, id oid, owner name) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  object record := pg_identify_object(class, id, 0);
+  object record;
   has_multirange_owners boolean := current_setting('server_version_num')::int < 170000;
 BEGIN
+  object := pg_identify_object(class, id, 0);
   -- A sequence that belongs to a column changes with its table. From version 17 on, so does a multirange with
   -- its range.
   IF {schema}.owner(class, id) = owner
@@ -202,7 +203,7 @@ BEGIN
     EXECUTE 'DROP FUNCTION IF EXISTS ' || name;
   END LOOP;
   FOR name IN SELECT quote_ident(rolname) FROM pg_authid r
-    WHERE starts_with(rolname, {schema_name} || '_read_')
+    WHERE strpos(rolname, {schema_name} || '_read_') = 1
       AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid)
   LOOP
     EXECUTE 'DROP ROLE IF EXISTS ' || name;

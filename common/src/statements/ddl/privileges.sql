@@ -10,7 +10,7 @@ BEGIN
   FOREACH statement IN ARRAY ARRAY(
     SELECT format(
       'CREATE TRIGGER refuse_write BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s FOR EACH STATEMENT '
-      'WHEN (NOT pg_has_role(%s, ''USAGE'')) EXECUTE FUNCTION {schema}.refuse_write()',
+      'WHEN (NOT pg_has_role(%s, ''USAGE'')) EXECUTE PROCEDURE {schema}.refuse_write()',
       t::regclass, CASE WHEN {schema}.is_restricted() THEN quote_literal(current_user) || '::name' ELSE '10::oid' END)
     FROM unnest(tables) AS t
     UNION ALL

@@ -63,6 +63,7 @@ CREATE FUNCTION {schema}.track(tables oid[]) RETURNS oid[] LANGUAGE plpgsql AS $
 DECLARE added oid[];
 BEGIN
   IF tables = '{}' THEN RETURN tables; END IF;
+  PERFORM {schema}.watch_tables(tables) WHERE NOT @replicates_truncate();
   added := {schema}.unlisted(tables);
   IF added <> '{}' THEN
     PERFORM {schema}.list(added);
@@ -73,11 +74,12 @@ BEGIN
 END $$;
 
 -- The same by name. The replay of release d7a66c2 calls it after the migration.
-CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE sql SET enable_seqscan = off AS $$
-  SELECT {schema}.track(ARRAY(
+CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
+BEGIN
+  PERFORM {schema}.track(ARRAY(
     SELECT id FROM jsonb_array_elements(tables) AS t, {schema}.relation(t) AS id WHERE id IS NOT NULL
-  ))
-$$;
+  ));
+END $$;
 
 -- Stops publishing a table that cannot be published, and tells the subscriber once.
 CREATE FUNCTION {schema}.unpublish(of_table oid) RETURNS void LANGUAGE plpgsql AS $$

@@ -117,7 +117,7 @@ END $$;
 CREATE FUNCTION {schema}.alter_columns(id oid, definition jsonb, definitions jsonb, converts boolean) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
-  model record := {schema}.model(id, definition);
+  model record;
   next int := 1;
   present jsonb;
   wanted jsonb;
@@ -128,6 +128,7 @@ DECLARE
   additions text[] := '{}';
   action text;
 BEGIN
+  model := {schema}.model(id, definition);
   FOREACH present IN ARRAY {schema}.column_clauses(id) LOOP
     wanted := model.columns[next];
     IF (present -> 'name', present -> 'generated') IS DISTINCT FROM (wanted -> 'name', wanted -> 'generated')
@@ -171,12 +172,12 @@ BEGIN
   IF model.tablespace IS NOT NULL THEN
     EXECUTE format('ALTER TABLE %s SET TABLESPACE %I', id::regclass, model.tablespace);
   END IF;
-  IF model.shape ^@ 'r p' THEN EXECUTE format('ALTER TABLE %s SET LOGGED', id::regclass); END IF;
+  IF model.shape LIKE 'r p%' THEN EXECUTE format('ALTER TABLE %s SET LOGGED', id::regclass); END IF;
   IF (SELECT ({schema}.shape(id), relam) <> (model.shape, model.method) FROM pg_class WHERE oid = id) THEN
     RAISE 'ALTER TABLE cannot change the kind, partition key or access method of %', id::regclass;
   ELSIF EXISTS (
     SELECT FROM pg_attribute, jsonb_array_elements(definition -> 'parts') AS p
-    WHERE attrelid = id AND attisdropped AND p ->> 'key' ^@ 'RULE ' AND p ->> 'statement' ~ '\mRETURNING\M'
+    WHERE attrelid = id AND attisdropped AND p ->> 'key' LIKE 'RULE %' AND p ->> 'statement' ~ '\mRETURNING\M'
   ) THEN
     RAISE 'a table with dropped columns cannot get a rule with RETURNING';
   END IF;
@@ -200,7 +201,7 @@ BEGIN
   END LOOP;
   PERFORM {schema}.run_parts(ARRAY(
     SELECT jsonb_build_object('statement', removal, 'role', role)
-    FROM unnest(tables) AS t, {schema}.parts(t) WHERE key ^@ 'parent '
+    FROM unnest(tables) AS t, {schema}.parts(t) WHERE key LIKE 'parent %'
   ));
   FOREACH definition IN ARRAY described LOOP
     id := {schema}.relation(definition -> 'name');
@@ -214,7 +215,7 @@ BEGIN
     PERFORM {schema}.run_parts(ARRAY(
       SELECT jsonb_build_object('statement', removal) FROM {schema}.parts(id)
       WHERE stage = 10 OR key ~ '^(default|index|policy|statistics|foreign key) '
-        OR key ^@ 'constraint ' AND role IS NOT NULL
+        OR key LIKE 'constraint %' AND role IS NOT NULL
       ORDER BY stage DESC
     ));
     PERFORM {schema}.give_relation(id, definition ->> 'owner');
@@ -237,7 +238,7 @@ BEGIN
   IF tables = '{}' THEN RETURN; END IF;
   PERFORM {schema}.run_parts(ARRAY(
     SELECT jsonb_build_object('statement', removal)
-    FROM unnest(tables) AS t, {schema}.parts(t) WHERE key ^@ 'foreign key '
+    FROM unnest(tables) AS t, {schema}.parts(t) WHERE key LIKE 'foreign key %'
   ));
   FOREACH converts IN ARRAY ARRAY[true, false] LOOP
     BEGIN

@@ -322,7 +322,7 @@ BEGIN
       WHERE NOT EXISTS (SELECT FROM {schema}.tasks() AS t WHERE t.step = 'copying');
       -- The tables now have what earlier statements failed to give them.
       UPDATE {schema}.ddl SET outcome = 'done'
-      WHERE outcome <> 'done' AND outcome ^@ 'failed' AND facts -> 'objects' <> '[]'
+      WHERE outcome <> 'done' AND outcome LIKE 'failed%' AND facts -> 'objects' <> '[]'
         AND facts -> 'objects' <@ (SELECT jsonb_agg({schema}.key('pg_class'::regclass, t)) FROM unnest(ids) AS t);
       RETURN;
     END IF;
@@ -405,7 +405,7 @@ BEGIN
     SELECT conrelid, conname
     FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation JOIN pg_constraint ON conrelid = relation
     WHERE step IN ('stale', 'copying') AND facts ->> 'released' IS NOT NULL AND relkind = 'r' AND contype = 'f'
-      AND conparentid = 0 AND confrelid <> conrelid
+      AND @conparentid(pg_constraint) = 0 AND confrelid <> conrelid
       AND (step = 'copying' OR conname::text NOT IN (SELECT m.name FROM {schema}.marks(relation) AS m))
     LIMIT 20
   LOOP
@@ -452,8 +452,8 @@ BEGIN
       -- After a load, the worker may not have started yet.
       PERFORM {schema}.abort_load(task.facts ->> 'token',
         'could not apply the changes made during its load; see the server log of the subscriber', 'done')
-      WHERE {schema}.copy_failures() <> (task.facts -> 'failures')::bigint;
-    ELSIF {schema}.copy_failures() >= (task.facts -> 'failures')::bigint + 3 THEN
+      WHERE {schema}.copy_failures() <> (task.facts ->> 'failures')::bigint;
+    ELSIF {schema}.copy_failures() >= (task.facts ->> 'failures')::bigint + 3 THEN
       PERFORM {schema}.make_stale(task.relation),
         {schema}.fail_task(task.id, 'the copy of its rows keeps failing; see the server log of the subscriber');
     END IF;

@@ -96,7 +96,7 @@ BEGIN
   jobs := greatest(1,
     least(max_jobs,
       origins - current_setting('max_sync_workers_per_subscription')::int - (
-        SELECT count(*) FROM pg_replication_origin_status WHERE NOT starts_with(external_id, {schema}.load_origin(''))
+        SELECT count(*) FROM pg_replication_origin_status WHERE strpos(external_id, {schema}.load_origin('')) <> 1
       )));
   PERFORM pg_replication_origin_create(origin)
   FROM generate_series(1, jobs) AS job, {schema}.load_origin(job::text) AS origin
@@ -130,7 +130,7 @@ BEGIN
   THEN
     RAISE object_not_in_prerequisite_state USING MESSAGE = 'it was altered after its load began';
   END IF;
-  FOR origin IN SELECT roname FROM pg_replication_origin WHERE starts_with(roname, {schema}.load_origin('')) LOOP
+  FOR origin IN SELECT roname FROM pg_replication_origin WHERE strpos(roname, {schema}.load_origin('')) = 1 LOOP
     EXIT WHEN pg_replication_origin_session_is_setup();
     BEGIN
       PERFORM pg_replication_origin_session_setup(origin);
@@ -168,8 +168,8 @@ DECLARE
 BEGIN
   SELECT * INTO task FROM {schema}.load_task(token, state);
   IF NOT FOUND THEN RETURN; END IF;
-  failed := coalesce((task.facts -> 'failed_loads')::int, 0) + (reason IS NOT NULL)::int;
-  interrupted := coalesce((task.facts -> 'interrupted_loads')::int, 0) + (reason IS NULL)::int;
+  failed := coalesce((task.facts ->> 'failed_loads')::int, 0) + (reason IS NOT NULL)::int;
+  interrupted := coalesce((task.facts ->> 'interrupted_loads')::int, 0) + (reason IS NULL)::int;
   IF failed < max_failures AND interrupted < max_interruptions THEN
     PERFORM {schema}.make_stale(task.relation,
       jsonb_build_object('failed_loads', failed, 'interrupted_loads', interrupted, 'interruption', NULL));
@@ -191,7 +191,7 @@ CREATE FUNCTION {schema}.drop_unused_load_origins() RETURNS void LANGUAGE plpgsq
 BEGIN
   PERFORM pg_replication_origin_drop(roname)
   FROM pg_replication_origin
-  WHERE starts_with(roname, {schema}.load_origin(''))
+  WHERE strpos(roname, {schema}.load_origin('')) = 1
     AND NOT EXISTS (SELECT FROM {schema}.tasks() WHERE step = 'copying' AND facts ->> 'load' = 'started');
 -- The next round tries again.
 EXCEPTION WHEN object_in_use OR undefined_object THEN NULL;

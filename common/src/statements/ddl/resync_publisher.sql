@@ -62,7 +62,7 @@ CREATE FUNCTION {schema}.allow_copy(tables oid[]) RETURNS void LANGUAGE plpgsql 
 DECLARE
   login name := (
     SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
-    WHERE database = current_database() AND starts_with(slot_name, {schema_name}) AND backend_type = 'walsender' LIMIT 1
+    WHERE database = current_database() AND strpos(slot_name, {schema_name}) = 1 AND backend_type = 'walsender' LIMIT 1
   );
   one record;
 BEGIN
@@ -97,7 +97,7 @@ BEGIN
       coalesce(
         CASE
           WHEN d.outcome IS NOT NULL THEN NULL
-          WHEN g.privilege ^@ 'SELECT' THEN (SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid = g.id)
+          WHEN g.privilege LIKE 'SELECT%' THEN (SELECT 'SELECT ON ' || oid::regclass FROM pg_class WHERE oid = g.id)
           ELSE (SELECT 'USAGE ON SCHEMA ' || oid::regnamespace FROM pg_namespace WHERE oid = g.id)
         END,
         g.privilege) AS privilege

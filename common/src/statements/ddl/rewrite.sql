@@ -27,7 +27,7 @@ $$;
 -- function and operator that the text could refer to has to be immutable, or depend only on settings that are replayed.
 CREATE FUNCTION {schema}.converts_alike(source jsonb) RETURNS boolean LANGUAGE sql STABLE AS $$
   WITH word AS (
-    SELECT CASE WHEN m[1] ^@ '"' THEN replace(btrim(m[1], '"'), '""', '"') ELSE lower(m[1]) END::name AS name,
+    SELECT CASE WHEN m[1] LIKE '"%' THEN replace(btrim(m[1], '"'), '""', '"') ELSE lower(m[1]) END::name AS name,
       m[2] IS NOT NULL AS called
     FROM regexp_matches(source ->> 'statement', '((?:"[^"]*")+|(?:[\w$]|[^[:ascii:]])+)(\s*(?:\(|/\*|--))?', 'g') AS m
   )
@@ -185,8 +185,8 @@ BEGIN
     parts[cardinality(parts)] := overlay(
       one.action ->> 'statement' PLACING format(' %L ',
         (
-          SELECT array_to_string(attmissingval, '')
-          FROM pg_attribute WHERE attrelid = ANY (family) AND attname = one.added AND atthasmissing LIMIT 1
+          SELECT array_to_string(@attmissingval(a), '')
+          FROM pg_attribute a WHERE attrelid = ANY (family) AND attname = one.added AND @atthasmissing(a) LIMIT 1
         ))
       FROM length(expression[1]) + 1 FOR length(expression[2]));
   END LOOP;
@@ -318,7 +318,7 @@ BEGIN
   WHEN tag IN ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') THEN
     -- Even an immutable query reads another snapshot on the subscriber.
     statements := CASE
-      WHEN tag ^@ 'CREATE' THEN ARRAY(
+      WHEN tag LIKE 'CREATE%' THEN ARRAY(
         SELECT coalesce({schema}.replace_part(s, '^(.*)(\mWITH\s+(?:NO\s+)?DATA)$', ''), s ->> 'statement')
           || ' WITH NO DATA'
         FROM unnest(sources) AS s
@@ -336,7 +336,7 @@ BEGIN
             THEN 'it is too large to be sent, and its query is not immutable: '
               'refresh it on the subscriber if other contents are acceptable'
         END);
-      IF tag ^@ 'REFRESH' THEN statements := ARRAY['']; facts := facts || '{"unverified": true}'; END IF;
+      IF tag LIKE 'REFRESH%' THEN statements := ARRAY['']; facts := facts || '{"unverified": true}'; END IF;
     END IF;
   WHEN tag IN ('DROP TABLE', 'DROP VIEW', 'DROP MATERIALIZED VIEW', 'DROP SEQUENCE', 'DROP INDEX', 'DROP FOREIGN TABLE',
     'DROP FUNCTION', 'DROP PROCEDURE')

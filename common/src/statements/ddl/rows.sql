@@ -67,6 +67,8 @@ BEGIN
   ELSIF relation IS NULL OR {schema}.is_stale(relation) THEN
     -- A materialized view whose CREATE has failed, which `pgleap status` reports, or a table whose rows will be copied.
     NULL;
+  ELSIF NEW.columns IS NOT NULL AND NEW.present IS NOT NULL THEN
+    PERFORM {schema}.receive_truncate(relation, NEW.present[1]::pg_lsn);
   ELSIF NEW.columns IS NOT NULL THEN
     PERFORM {schema}.remember('was missing',
       to_jsonb({schema}.logged(ARRAY[relation]) = '{}' AND pg_relation_size(relation) = 0));

@@ -48,8 +48,8 @@ CREATE FUNCTION {schema}.run_as(role name, statement text, settings jsonb, batch
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM {schema}.open_sandbox(role);
-  PERFORM set_config('pgleap.statement', statement, true), set_config('pgleap.settings', settings::text, true),
-    set_config('pgleap.batch', batch, true);
+  PERFORM set_config('pgleap.statement', {schema}.in_own_syntax(statement), true),
+    set_config('pgleap.settings', settings::text, true), set_config('pgleap.batch', batch, true);
   ANALYZE pg_temp.pgleap_sandbox;
   PERFORM set_config('pgleap.statement', '', true), set_config('pgleap.batch', '', true);
   -- Temporary tables are forbidden in there, but a temporary type could hide another one from later statements.
@@ -90,7 +90,7 @@ BEGIN
   FOR one IN SELECT key AS name, value = 'true' AS inherits FROM jsonb_each(facts -> 'member_of') LOOP
     IF {schema}.has_remote() THEN
       -- The provider's roles do not exist on a local node.
-      CONTINUE WHEN to_regrole(quote_ident(one.name)) IS NULL OR one.name ^@ 'pg_' OR {schema}.is_powerful(one.name);
+      CONTINUE WHEN to_regrole(quote_ident(one.name)) IS NULL OR one.name ~ '^pg_' OR {schema}.is_powerful(one.name);
     END IF;
     PERFORM {schema}.have_role(one.name);
     -- A remote node's master user is a member of every role, if only to administer it.
@@ -119,7 +119,7 @@ CREATE FUNCTION {schema}.have_role(role text, id oid DEFAULT NULL) RETURNS void 
 DECLARE
   former name := (
     SELECT rolname FROM pg_authid
-    WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND NOT starts_with(rolname, {schema_name})
+    WHERE oid = id AND id < '{schema}.by_hand'::regclass::oid AND strpos(rolname, {schema_name}) <> 1
       AND NOT {schema}.has_remote()
   );
 BEGIN

@@ -8,7 +8,7 @@ CREATE FUNCTION {schema}.lent_path(config text[]) RETURNS text LANGUAGE sql IMMU
 $$;
 
 CREATE FUNCTION {schema}.unquoted(word text) RETURNS name LANGUAGE sql IMMUTABLE AS $$
-  SELECT CASE WHEN word ^@ '"' THEN replace(left(substr(word, 2), -1), '""', '"') ELSE lower(word) END::name
+  SELECT CASE WHEN word LIKE '"%' THEN replace(left(substr(word, 2), -1), '""', '"') ELSE lower(word) END::name
 $$;
 
 -- Whether a constraint, index, partition key or generated column uses this function or operator.
@@ -95,7 +95,7 @@ RETURNS text LANGUAGE sql STABLE AS $$
       coalesce(
         (
           SELECT substr(setting, length('search_path=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
-          WHERE setting ^@ 'search_path=' AND setrole IN (0, owner)
+          WHERE setting ~ '^search_path=' AND setrole IN (0, owner)
             AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
           ORDER BY setrole DESC, setdatabase DESC LIMIT 1
         ),
@@ -195,7 +195,7 @@ DECLARE
   noted oid[] := CASE WHEN entry.tag IS NOT NULL THEN {schema}.noted_functions('row functions') END;
   -- The trusted schemas may have changed, or `apply` has removed the paths.
   reviews_all boolean := noted IS NULL OR concat(entry.tag, entry.statement) ~* 'SCHEMA|OWNED|EXTENSION'
-    OR entry.tag ^@ 'ALTER' AND entry.statement ~* 'search_path';
+    OR entry.tag LIKE 'ALTER%' AND entry.statement ~* 'search_path';
   -- A function's text may name an object before it exists.
   object text := lower(substring(split_part(entry.facts ->> 'object', '(', 1) FROM '([^."]*)"?$'));
   candidates oid[];
@@ -211,7 +211,7 @@ BEGIN
   END IF;
   FOR one IN
     SELECT p.oid AS id, proname, pronamespace, proowner, prosrc FROM pg_proc p
-    WHERE p.oid = ANY (candidates) AND prolang > 13 AND prokind = 'f' AND pronamespace <> '{schema}'::regnamespace
+    WHERE p.oid = ANY (candidates) AND prolang > 13 AND @prokind(p) = 'f' AND pronamespace <> '{schema}'::regnamespace
       AND CASE
         WHEN concat(proconfig) ~ '[{,"]search_path=' THEN {schema}.lent_path(proconfig) IS NOT NULL
           AND (reviews_all OR {schema}.names_function(entry.statement, proname))
@@ -232,7 +232,7 @@ CREATE FUNCTION {schema}.remove_lent_paths() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   PERFORM {schema}.set_path(id, NULL)
   FROM unnest(coalesce({schema}.noted_functions('lent paths'), ARRAY(
-    SELECT oid FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND proconfig::text LIKE '%pg_pgleap%'
+    SELECT oid FROM pg_proc WHERE oid >= 16384 AND @prokind(pg_proc) = 'f' AND proconfig::text LIKE '%pg_pgleap%'
   ))) AS id
   WHERE id <> 0;
 END $$;

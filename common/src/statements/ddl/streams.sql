@@ -98,10 +98,11 @@ CREATE FUNCTION {schema}.split(total int, tables oid[], numbers int[]) RETURNS v
 SET lock_timeout = '500ms' SET pgleap.local = 'internal' SET session_replication_role = replica AS $$
 DECLARE
   shared constant oid[] := ARRAY['{schema}.marker', '{schema}.ddl', '{schema}.copied']::regclass[];
-  first pg_subscription := (SELECT s FROM pg_subscription s WHERE oid = {schema}.subscription());
+  first pg_subscription;
   guarded oid[];
   message text;
 BEGIN
+  SELECT * INTO first FROM pg_subscription WHERE oid = {schema}.subscription();
   -- They remain after a fold: the changes of a dropped origin would look like local writes.
   FOR n IN 2..total LOOP
     CONTINUE WHEN n IN (SELECT number FROM {schema}.streams());

@@ -135,7 +135,7 @@ $$;
 
 -- Tells the statement's string from those that functions and other event triggers run within it.
 CREATE FUNCTION {schema}.frame(context text) RETURNS text LANGUAGE sql STABLE AS $$
-  SELECT format('%s %s', statement_timestamp(), hashtextextended({schema}.caller(context), 0))
+  SELECT format('%s %s', statement_timestamp(), @hash({schema}.caller(context)))
 $$;
 
 -- The statements that may have fired the present event: one, unless SQL functions share a name; none if it is unknown.
@@ -155,7 +155,7 @@ DECLARE
   next int;
   found jsonb;
 BEGIN
-  IF starts_with(caller, 'SQL function "') THEN
+  IF caller LIKE 'SQL function "%' THEN
     called := regexp_match(left(caller, 200), '^SQL function "([^\n]*)" statement (\d+)');
     -- Anybody can create a function with the same name, and its text must not run as this role on the subscriber.
     RETURN ARRAY(
@@ -175,7 +175,7 @@ BEGIN
   IF progress IS NULL THEN
     query := CASE
       WHEN caller = '' OR caller ~ '^(unnamed portal|portal) ' THEN current_query()
-      WHEN starts_with(caller, 'SQL statement "')
+      WHEN caller LIKE 'SQL statement "%'
         THEN (regexp_split_to_array(substr(caller, 16) || E'\nSQL ',
           '"\n(?:PL/|SQL |COPY |unnamed portal |portal ")'))[1]
     END;

@@ -27,7 +27,7 @@ DECLARE one record;
 BEGIN
   FOR one IN SELECT p.oid::regprocedure AS name, proowner, rolsuper, coalesce(proacl, acldefault('f', proowner)) AS acl
     FROM pg_proc p JOIN pg_roles r ON r.oid = proowner JOIN pg_namespace n ON n.oid = pronamespace
-    WHERE starts_with(nspname, {schema_name}) AND p.xmin::text = (txid_current() % 4294967296)::text
+    WHERE strpos(nspname, {schema_name}) = 1 AND p.xmin::text = (txid_current() % 4294967296)::text
   LOOP
     IF NOT one.rolsuper AND pg_get_userbyid(one.proowner) <> current_user THEN
       RAISE 'function % does not belong to a superuser', one.name;

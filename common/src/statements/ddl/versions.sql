@@ -4,6 +4,14 @@ CREATE FUNCTION {schema}.major() RETURNS int LANGUAGE sql STABLE AS $$
   SELECT current_setting('server_version_num')::int / 10000
 $$;
 
+-- Version 10 knows only EXECUTE PROCEDURE.
+CREATE FUNCTION {schema}.in_own_syntax(statement text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  IF {schema}.major() > 10 OR statement !~* '^CREATE\s+(CONSTRAINT\s+)?TRIGGER\M' THEN RETURN statement; END IF;
+  RETURN regexp_replace(statement,
+    '^((?:[^''"]|''[^'']*''|"[^"]*")*?\mEXECUTE\s+)FUNCTION\M', '\1PROCEDURE', 'i');
+END $$;
+
 -- The columns whose NOT NULL constraint is NOT VALID, which version 18 allows. They may contain nulls.
 CREATE FUNCTION {schema}.unvalidated_not_null(relation oid) RETURNS int2[] LANGUAGE plpgsql STABLE AS $$
 BEGIN

@@ -1,4 +1,4 @@
-//! What an operation cannot do because the old cluster runs version 11 or 12.
+//! What an operation cannot do because the old cluster runs version 10, 11 or 12.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
@@ -10,13 +10,23 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "The old major version supports everything that an operation uses.",
-    why: "PostgreSQL 11 and 12 can be upgraded, but lack some features that make an operation faster or safer.",
+    why: "PostgreSQL 10 to 12 can be upgraded, but lack some features that make an operation faster or safer.",
     hint: "Read each finding, and decide whether the limit is acceptable.",
     run,
 };
 
 /// Each feature, the effect of its absence, and a hint.
-const LIMITS: [(Feature, &str, &str); 3] = [
+const LIMITS: [(Feature, &str, &str); 5] = [
+    (
+        Feature::ReplicatedTruncate,
+        "does not replicate TRUNCATE, so each table gets an internal trigger for it until the operation ends",
+        "Adding the trigger cancels an autovacuum of the table, and waits for one that prevents wraparound. Let those finish before you start.",
+    ),
+    (
+        Feature::FastDefaults,
+        "lacks procedures, keys and indexes of partitioned tables, and default partitions, and rewrites a table to add a column with a default",
+        "After the switchover, run only DDL that both versions accept, until you finish the operation.",
+    ),
     (
         Feature::SlotCopies,
         "cannot copy replication slots: while it is the publisher, nothing is prefetched, only heartbeats detect skipped transactions, and a failover of the new cluster may require a comparison of all tables",
@@ -35,7 +45,10 @@ const LIMITS: [(Feature, &str, &str); 3] = [
 ];
 
 /// The minor releases that fix CVE-2020-25695, on which the sandbox for replayed DDL relies.
-const SANDBOX_FIXES: [u32; 3] = [110_010, 120_005, 130_001];
+const SANDBOX_FIXES: [u32; 4] = [100_015, 110_010, 120_005, 130_001];
+
+/// Earlier minor releases require a replica identity of the catalogs if a publication is `FOR ALL TABLES`.
+const ALL_TABLES_FIXES: [u32; 2] = [100_008, 110_003];
 
 fn run(view: &View<'_>) -> Verdict {
     let (server, old) = (view.leader_server()?, PgVersion(view.cluster.old.version));
@@ -57,12 +70,24 @@ fn run(view: &View<'_>) -> Verdict {
             "Before a long migration, increase wal_sender_timeout on the old primary and reload.",
         ));
     }
-    if let Some(fixed) =
-        SANDBOX_FIXES.iter().find(|fixed| *fixed / 10_000 == old.0 && server.version_num < **fixed)
-    {
-        problems.push(Problem::warning(&subject, format!("in PostgreSQL {}, a role that can create objects can become a superuser, also through replicated DDL (CVE-2020-25695)", shown(server.version_num)), format!("Update to {} or later, unless all roles are trusted.", shown(*fixed))));
+    let lacking = |fixes: &[u32]| {
+        fixes.iter().copied().find(|fixed| fixed / 10_000 == old.0 && server.version_num < *fixed)
+    };
+    if let Some(fixed) = lacking(&SANDBOX_FIXES) {
+        problems.push(Problem::warning(&subject, format!("in PostgreSQL {}, a role that can create objects can become a superuser, also through replicated DDL (CVE-2020-25695)", shown(server.version_num)), format!("Update to {} or later, unless all roles are trusted.", shown(fixed))));
     }
     for db in databases(view)? {
+        if let Some(fixed) = lacking(&ALL_TABLES_FIXES).filter(|_| !db.all_tables_publications.is_empty()) {
+            problems.push(Problem::error(
+                format!("database \"{}\"", db.name),
+                format!(
+                    "in PostgreSQL {}, publications FOR ALL TABLES make pgleap's updates of the catalogs fail: {}",
+                    shown(server.version_num),
+                    few(&db.all_tables_publications)
+                ),
+                format!("Update to {} or later, or list the tables of these publications.", shown(fixed)),
+            ));
+        }
         for found in db.refusals.iter().filter(|found| found.question == "cube-columns") {
             let message = format!(
                 "the versions print these columns differently, so their rows may be reported as differing: {}",
@@ -79,4 +104,28 @@ fn run(view: &View<'_>) -> Verdict {
         }
     }
     Some(problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::testing::healthy;
+    use pgleap_proto::fleet::finding::Severity;
+
+    #[test]
+    fn version_10_has_limits_and_early_minors_refuse_publications_of_all_tables() {
+        let on = |version_num| {
+            let mut case = healthy();
+            case.cluster.old.version = 10;
+            case.server(0).version_num = version_num;
+            case.database("app").all_tables_publications.push("feed".into());
+            case
+        };
+        let has = |version_num, severity, text| {
+            let findings = on(version_num).findings(CHECK.name);
+            findings.iter().any(|found| found.severity() == severity && found.message.contains(text))
+        };
+        assert!(has(100_007, Severity::Error, "feed") && !has(100_008, Severity::Error, ""));
+        assert!(has(100_008, Severity::Note, "does not replicate TRUNCATE"));
+    }
 }

@@ -23,6 +23,13 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             let message = format!("additional streams require PostgreSQL 13 or later, not {old}");
             reader.fault(&format!("cluster[{c}].options.streams"), message, "Remove the key.");
         }
+        if old > 0 && cluster.old.is_remote() && !PgVersion(old).has(Feature::ReplicatedTruncate) {
+            reader.fault(
+                &format!("cluster[{c}].old.version"),
+                format!("an upgrade from PostgreSQL {old} needs a superuser on both clusters to replicate TRUNCATE"),
+                "Run an agent on each host, or upgrade the old server to PostgreSQL 11 or later in place first.",
+            );
+        }
         if !cluster.has_separate_seed() {
             check_move(c, cluster, reader);
             continue;

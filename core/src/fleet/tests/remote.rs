@@ -29,6 +29,7 @@ fn each_mistake_is_one_fault_that_quotes_no_password() {
         ("user=pgleap", "user=pgleap sslmode=require", "new.node.connection", "does not verify"),
         ("user=pgleap", "", "new.node.connection", "no user"),
         ("&passfile=/", "&passfile=", "old.node.connection", "absolute"),
+        ("version = 15", "version = 10", "old.version", "needs a superuser"),
         ("host=new", "host=a,new", "new.node.connection", "not one"),
         ("host=new", "host=old", "new.node.connection", "already used"),
         ("[cluster.new]", local, "old.node.connection", "this one has none"),

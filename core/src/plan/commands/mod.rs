@@ -38,7 +38,7 @@ fn publish(node: &Node, slots: &[DatabaseSlot], publication: &str) -> Vec<String
             _ => format!("# the same statements in database {}", slot.database),
         });
     }
-    let mut create = vec![statements::create_publication(publication)];
+    let mut create = vec![statements::create_publication(PgVersion(node.major), publication)];
     // The forward publication is older than the function, and gets its list with the marker.
     let schema = statements::schema_of(publication);
     create.extend((schema != publication).then(|| statements::ddl::list_all_tables(schema)));

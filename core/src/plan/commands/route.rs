@@ -1,7 +1,7 @@
 //! Commands of the route and retire phases: markers, the fence, reverse replication, poolers, balancers, and
 //! stopping the retired cluster.
 
-use pgleap_common::pg_version::PgVersion;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::{ident, sh};
 use pgleap_common::slot::SlotName;
 use pgleap_common::statements::{self, ddl};
@@ -41,6 +41,12 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Vec<
     }
     let list = [ddl::list_all_tables(draft.tag)];
     commands.extend(draft.slots.iter().map(|slot| psql(&old, &slot.database, &list)));
+    if !PgVersion(old.major).has(Feature::ReplicatedTruncate) {
+        commands.push(format!(
+            "# for each batch of tables: LOCK TABLE … IN SHARE UPDATE EXCLUSIVE MODE; SELECT {}.watch_tables(…)",
+            ident(draft.tag)
+        ));
+    }
     commands
 }
 

@@ -183,7 +183,7 @@ impl<'a> Instance<'a> {
 
     async fn drop_databases(&self, claim: &Claim, tag: &str, evidence: Evidence) -> Result<()> {
         let sql = "SELECT datname::text, datallowconn AND datconnlimit <> -2, datistemplate FROM pg_database \
-            WHERE (oid = ANY ($1) OR starts_with(datname, $2)) AND datname::text <> ALL ($3)";
+            WHERE (oid = ANY ($1) OR strpos(datname, $2) = 1) AND datname::text <> ALL ($3)";
         let (created, found) =
             (Vec::from_iter(&claim.created_databases), Vec::from_iter(claim.found_databases.keys()));
         for row in self.server.query(sql, &[&created, &tag, &found]).await.with_context(|| self.context())? {

@@ -23,7 +23,7 @@ BEGIN
     IF kind = 'DATABASE' THEN name := quote_ident(current_database()); END IF;
     CONTINUE WHEN CASE kind
       WHEN 'DATABASE' THEN has_database_privilege(owner, current_database(), privilege)
-      WHEN 'SCHEMA' THEN starts_with(name, '"pg_') OR has_schema_privilege(owner, to_regnamespace(name), privilege)
+      WHEN 'SCHEMA' THEN name ~ '^"pg_' OR has_schema_privilege(owner, to_regnamespace(name), privilege)
       WHEN 'TABLE' THEN has_table_privilege(owner, to_regclass(name), privilege)
       ELSE (SELECT has_server_privilege(owner, oid, privilege) FROM pg_foreign_server
         WHERE srvname = (parse_ident(name))[1])

@@ -21,7 +21,7 @@ keys AS (
   SELECT indexrelid, indkey[n] AS attnum, pg_get_indexdef(indexrelid, n + 1, false) AS expression,
     oprname = '@@' AS is_text_search, format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) AS operator,
     coalesce(' COLLATE ' || @regcollation(nullif(indcollation[n], 0)), '') AS sorting
-  FROM indexes, generate_series(0, indnkeyatts - 1) AS n,
+  FROM indexes, generate_series(0, @indnkeyatts(indexes) - 1) AS n,
     LATERAL (
       SELECT o.*
       FROM pg_opclass c

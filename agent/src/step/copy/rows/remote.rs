@@ -126,7 +126,7 @@ impl<'a> Database<'a> {
         let sql = format!(
             "SELECT to_json(ARRAY(SELECT prrelid::regclass FROM pg_publication_rel JOIN pg_class c ON c.oid = prrelid \
              WHERE prpubid = (SELECT oid FROM pg_publication WHERE pubname = {0}) \
-               AND NOT starts_with(relnamespace::regnamespace::text, {0}) \
+               AND strpos(relnamespace::regnamespace::text, {0}) <> 1 \
                AND (row_security_active(prrelid) OR NOT has_table_privilege(prrelid, 'SELECT') \
                  OR NOT has_schema_privilege(relnamespace, 'USAGE')) LIMIT 20))",
             literal(tag)

@@ -88,7 +88,7 @@ CREATE FUNCTION {schema}.mark_changed(tag text, source jsonb, relations oid[], s
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   outline text := coalesce(source ->> 'outline', 'ADD TYPE');
-  creates boolean := tag ^@ 'CREATE' OR tag = 'ALTER POLICY' OR outline ~* '\m(ADD|RENAME|ENABLE|DISABLE)\M'
+  creates boolean := tag LIKE 'CREATE%' OR tag = 'ALTER POLICY' OR outline ~* '\m(ADD|RENAME|ENABLE|DISABLE)\M'
     OR tag = 'ALTER INDEX';
   family oid[] := ARRAY(SELECT DISTINCT unnest({schema}.with_descendants(r)) FROM unnest(relations) AS r);
 BEGIN
@@ -120,7 +120,7 @@ BEGIN
     regexp_matches(list[1], '[(,]\s*([\w.]+)', 'g') AS option
   WHERE tag = 'ALTER TABLE';
   PERFORM {schema}.set_mark(relation, kind, name,
-    CASE WHEN tag ^@ 'CREATE' OR outline ~* '\mADD\M' THEN 'added' ELSE 'replaced' END)
+    CASE WHEN tag LIKE 'CREATE%' OR outline ~* '\mADD\M' THEN 'added' ELSE 'replaced' END)
   FROM (
     SELECT indrelid, 'index', relname, c.xmin, c.cmin FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE tag ~ 'INDEX|^CREATE'

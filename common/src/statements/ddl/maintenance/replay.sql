@@ -113,7 +113,7 @@ BEGIN
     ELSIF one.key = one.object || ': parameters' THEN
       CONTINUE WHEN NOT derives AND NOT EXISTS (SELECT FROM {schema}.marks(one.relation));
       PERFORM {schema}.set_mark(one.relation, 'sequence', '', 'derived') WHERE derives;
-    ELSIF one.key ^@ (one.object || ' column ') THEN
+    ELSIF strpos(one.key, one.object || ' column ') = 1 THEN
       SELECT attname, replace(format_type(atttypid, atttypmod), '"', '') AS type INTO own
       FROM pg_attribute WHERE attrelid = one.relation AND one.key = format('%s column %s', one.object, attname);
       CONTINUE WHEN NOT FOUND;
@@ -131,7 +131,7 @@ BEGIN
         VALUES ('index', one.relnamespace, format('index %s.', one.of_schema), ': definition'),
           ('constraint', one.relation, 'table constraint ', format(' on %s: definition', substr(one.object, 7)))
       ) AS form(kind, holder, head, tail)
-      WHERE one.relkind IN ('r', 'p') AND one.key ^@ head AND right(one.key, length(tail)) = tail;
+      WHERE one.relkind IN ('r', 'p') AND strpos(one.key, head) = 1 AND right(one.key, length(tail)) = tail;
       CONTINUE WHEN NOT FOUND;
       IF (own.kind, own.name) NOT IN (
         SELECT kind, name FROM {schema}.relation_marks(one.relation) WHERE state IN ('dropped', 'replaced')

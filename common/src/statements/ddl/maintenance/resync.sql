@@ -159,10 +159,10 @@ BEGIN
         SELECT relation UNION SELECT {schema}.relation(value -> 'other') FROM jsonb_each(own || other)
       ) AS related(t),
       {schema}.marked_parts(t) AS m
-    WHERE (t = relation OR key ^@ 'foreign key ') AND own -> key -> 'state' IS DISTINCT FROM other -> key -> 'state'
+    WHERE (t = relation OR key LIKE 'foreign key %') AND own -> key -> 'state' IS DISTINCT FROM other -> key -> 'state'
   LOOP
     CONTINUE WHEN CASE WHEN one.mine IS NULL THEN one.state IN ('added', 'replaced') ELSE one.state = 'dropped' END;
-    IF one.key ^@ 'sequence ' AND substring(one.mine ->> 'statement' FROM ' MAXVALUE (-?\d+) START')::bigint
+    IF one.key LIKE 'sequence %' AND substring(one.mine ->> 'statement' FROM ' MAXVALUE (-?\d+) START')::bigint
       > substring(one.theirs ->> 'statement' FROM ' MAXVALUE (-?\d+) START')::bigint
     THEN
       NULL;
@@ -171,13 +171,13 @@ BEGIN
       PERFORM {schema}.note_discarded(relation, one.key);
       CONTINUE;
     -- The late parts are absent during the copy, and only the publisher's come back.
-    ELSIF (one.mine -> 'stage')::int >= 10 OR one.state = 'added' AND one.theirs IS NOT NULL THEN
+    ELSIF (one.mine ->> 'stage')::int >= 10 OR one.state = 'added' AND one.theirs IS NOT NULL THEN
       PERFORM {schema}.refuse_discard(relation, one.key);
     END IF;
     -- With the parts that describe it further.
     kept := kept || one.key || ARRAY(
       SELECT key FROM jsonb_each(own || other)
-      WHERE key ^@ format('comment %s %s on ', one.mark ->> 'kind', one.name)
+      WHERE strpos(key, format('comment %s %s on ', one.mark ->> 'kind', one.name)) = 1
         OR one.theirs IS NULL AND strpos(key, ' ON SEQUENCE ' || substring(one.key FROM '^sequence (.*)') || ' ') > 0
         OR one.mark ->> 'kind' IN ('index', 'constraint')
           AND (substring(key FROM '^(?:comment index|tablespace of|target \d+ of) (.*)') = of_schema || '.' || one.name
@@ -187,7 +187,7 @@ BEGIN
   -- The bounds of type bigint are printed in quotes.
   kept := kept || ARRAY(
     SELECT key FROM jsonb_each(own)
-    WHERE key ^@ 'parent ' AND value -> 'state' <> other -> key -> 'state'
+    WHERE key LIKE 'parent %' AND value -> 'state' <> other -> key -> 'state'
       AND regexp_replace(value ->> 'state', '''(-?\d+)''', '\1', 'g')
         = regexp_replace(other -> key ->> 'state', '''(-?\d+)''', '\1', 'g')
   );

@@ -48,7 +48,7 @@ LANGUAGE sql STABLE AS $$
       UNION ALL SELECT format('column %I of', attname), attnum, {schema}.exact_type(atttypid, atttypmod)
       FROM pg_attribute WHERE attrelid = srrelid AND attnum > 0 AND NOT attisdropped
       UNION ALL SELECT format('the key on %s of', string_agg(quote_ident(attname), ', ' ORDER BY attnum)), 10000, NULL
-      FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts - 1])
+      FROM pg_index i JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY (indkey[0:@indnkeyatts(i) - 1])
       WHERE indrelid = srrelid AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END
       GROUP BY indexrelid
     ) AS need(what, number, type)
@@ -175,7 +175,7 @@ CREATE FUNCTION {schema}.unwidened() RETURNS SETOF text LANGUAGE sql STABLE {set
       SELECT format('the referencing column %s.%I', conrelid::regclass, r.attname), r.atttypid
       FROM pg_constraint JOIN pg_attribute r
         ON (r.attrelid, r.attnum) = (conrelid, conkey[array_position(confkey, a.attnum)])
-      WHERE confrelid = object AND conparentid = 0
+      WHERE confrelid = object AND @conparentid(pg_constraint) = 0
     ) AS related(what, narrow)
   WHERE kind = 'column' AND attinhcount = 0 AND narrow <> atttypid
     AND {schema}.holds(atttypid::regtype::text, narrow::regtype::text)

@@ -84,7 +84,7 @@ BEGIN
   PERFORM {schema}.run_parts(ARRAY(
     SELECT jsonb_build_object('statement', removal, 'role', CASE stage WHEN 5 THEN role END)
     FROM unnest(family) AS t, {schema}.parts(t)
-    WHERE key ~ '^(foreign key|parent) ' OR key ^@ 'TRIGGER ' AND t = ANY (parents) ORDER BY stage DESC
+    WHERE key ~ '^(foreign key|parent) ' OR key LIKE 'TRIGGER %' AND t = ANY (parents) ORDER BY stage DESC
   ));
   EXECUTE (
     SELECT concat(string_agg(format('ALTER SEQUENCE %s OWNED BY NONE; ', sequence), ''))
