@@ -173,7 +173,7 @@ impl FixScript {
         let fixable = finding.items.iter().filter(|item| !item.statement.is_empty());
         let line = |item: &FindingItem| {
             let statement = format!("-- {}\n{}", comment(&item.name), item.statement);
-            if item.rewrites { format!("\\if :{{?rewrite}}\n{statement}\n\\endif") } else { statement }
+            if item.rewrites { format!("\\if :pgleap_rewrite\n{statement}\n\\endif") } else { statement }
         };
         let lines: Vec<String> = fixable.map(line).collect();
         if !lines.is_empty() {
@@ -193,6 +193,10 @@ impl FixScript {
              -- They run only with: psql -v rewrite=on -f FILE",
             comment(cluster)
         );
+        if self.0.values().flatten().any(|statement| statement.starts_with("\\if ")) {
+            // psql 10 cannot test whether a variable is set. It leaves one that is not set as it is.
+            text += "\n\\set rewrite :rewrite\nSELECT :'rewrite' <> ':rewrite' AS pgleap_rewrite \\gset";
+        }
         for (database, statements) in &self.0 {
             let connect = format!("\\connect -reuse-previous=on {}", conninfo(database));
             text += &format!("\n\n{connect}\nSET lock_timeout = '3s';\n{}", statements.join("\n"));
@@ -317,7 +321,7 @@ mod tests {
         fixes.add(&finding(r"it's \", &["c"]));
         fixes.add(&finding("app", &["large"]));
         let text = fixes.script("ledger");
-        assert!(text.contains("\n\\if :{?rewrite}\n-- large\nFIX 5;\n\\endif"), "{text}");
+        assert!(text.contains("\n\\if :pgleap_rewrite\n-- large\nFIX 5;\n\\endif"), "{text}");
         let app = "\n\\connect -reuse-previous=on 'dbname=\\'\\'app\\'\\''\nSET lock_timeout = '3s';\n-- a b\nFIX 3;\n";
         assert!(text.contains(&app.replace("\\'\\'", "''")), "{text}");
         assert!(text.contains(r"'dbname=''it\\''s \\\\'''"), "{text}");
