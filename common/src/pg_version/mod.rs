@@ -59,6 +59,7 @@ features! {
         PartitionedKeys: "Keys of partitioned tables, and `pg_constraint.conparentid`.",
         Procedures: "Procedures, `pg_proc.prokind`, `EXECUTE FUNCTION`, and transaction control in PL/pgSQL.",
         ReplicatedTruncate: "Logical replication of `TRUNCATE`.",
+        RewindRole: "`pg_rewind` works with a role that is not a superuser.",
         SenderAddress: "`pg_stat_wal_receiver.sender_host` and `sender_port`.",
         Sha256: "The function `sha256`.",
         SlotAdvance: "`pg_replication_slot_advance`.",

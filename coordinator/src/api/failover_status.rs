@@ -59,7 +59,7 @@ fn problems(writer: Side, primary: &str, nodes: &[(Side, &str)], now: &TrafficNo
     {
         found.push(problem(
             format!("a failover of the {subscriber} cluster may leave a gap, because {primary} cannot keep trailing slots: {reason}"),
-            "Fix the cause. The agent then creates the slots.",
+            "Fix the cause, and the agent creates the slots. Before PostgreSQL 12 there are none, and tables are compared after such a failover.",
         ));
     }
     let observed = |name: &str| now.nodes.get(name).and_then(|reply| reply.as_ref().ok());

@@ -244,6 +244,13 @@ fn own_failure(entries: &[Entry]) -> Option<&Entry> {
     entries[..exit].iter().rfind(|entry| entry.is_failure()).filter(|entry| entry.mentions(OWN_PREFIX))
 }
 
+/// The error right before the last exit of this subscription's worker. Only PostgreSQL 10 names the subscription there.
+fn failure_before_exit(entries: &[Entry], oid: u32) -> Option<&Entry> {
+    let exit = format!("worker for subscription {oid} (PID ");
+    let at = entries.iter().rposition(|entry| entry.mentions(&exit))?;
+    entries[..at].last().filter(|entry| entry.is_failure())
+}
+
 fn count(counts: Option<&Value>, key: &str) -> u64 {
     counts.and_then(|counts| counts.get(key)).and_then(Value::as_u64).unwrap_or(0)
 }
@@ -293,8 +300,10 @@ impl Log {
             let upstream = || STARTUP_FAILURE_WORDS.iter().any(|words| entry.mentions(words));
             entry.mentions_word(&origin) || entry.mentions_word(slot) || upstream()
         };
-        let entries = self.entries().await.iter().rev();
-        entries.filter(|entry| entry.is_failure()).find(about).cloned()
+        let entries = self.entries().await;
+        failure_before_exit(entries, oid)
+            .or(entries.iter().filter(|entry| entry.is_failure()).rfind(about))
+            .cloned()
     }
 
     async fn tables_in_conflict(&mut self, oid: u32, kind: &str) -> BTreeSet<String> {
@@ -326,6 +335,15 @@ mod tests {
                 "{log}"
             );
         }
+    }
+
+    #[test]
+    fn version_10_names_the_subscription_after_its_error() {
+        let log = "ERROR:  duplicate key\nDETAIL:  Key (id)=(1) already exists.\nLOG:  worker process: logical \
+            replication worker for subscription 20553 (PID 7) exited with exit code 1\nERROR:  other\n";
+        let entries = log_entries::parse(log, log_files::Format::Text);
+        assert!(failure_before_exit(&entries, 20553).is_some_and(|entry| entry.mentions("duplicate key")));
+        assert_eq!(failure_before_exit(&entries, 2055), None);
     }
 
     #[test]

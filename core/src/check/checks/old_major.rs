@@ -20,7 +20,7 @@ const LIMITS: [(Feature, &str, &str); 5] = [
     (
         Feature::ReplicatedTruncate,
         "does not replicate TRUNCATE, so each table gets an internal trigger for it until the operation ends",
-        "Adding the trigger cancels an autovacuum of the table, and waits for one that prevents wraparound. Let those finish before you start.",
+        "Adding the trigger cancels an autovacuum of the table, and waits for one that prevents wraparound. Let those finish before you start. A TRUNCATE restarts the resync of its table; docs/support.md has further limits.",
     ),
     (
         Feature::FastDefaults,
@@ -68,6 +68,13 @@ fn run(view: &View<'_>) -> Verdict {
                 ms / 1000
             ),
             "Before a long migration, increase wal_sender_timeout on the old primary and reload.",
+        ));
+    }
+    if !old.has(Feature::RewindRole) && view.cluster.new.patroni.is_some() {
+        problems.push(Problem::warning(
+            &subject,
+            format!("Patroni has no rewind user on PostgreSQL {}, but uses the one in authentication.rewind on the new cluster", old.0),
+            "If you configure one, create it on the old primary first; see \"PostgreSQL 10 to 12\" in docs/support.md.",
         ));
     }
     let lacking = |fixes: &[u32]| {
