@@ -432,3 +432,33 @@ fn random_ddl_and_rows_leave_both_clusters_equal() {
         }
     });
 }
+
+#[test]
+fn replica_identity_that_a_user_sets_is_kept() {
+    scenario("ddl::replica_identity_that_a_user_sets_is_kept", async || {
+        let pair = Pair::new(15, 18).await;
+        identities(&pair);
+        let script = "CREATE TABLE chosen (v int PRIMARY KEY); COMMENT ON TYPE chosen IS 'its own'; \
+            ALTER TABLE chosen DROP CONSTRAINT chosen_pkey; CREATE TABLE lent (v int); CREATE TABLE plain (v int); \
+            ALTER TABLE chosen REPLICA IDENTITY FULL; ALTER TABLE plain REPLICA IDENTITY FULL;";
+        run(&pair, Side::Old, script);
+        arrived(&pair, Side::Old, "the statements");
+        for (side, publication) in [(Side::Old, TAG.to_owned()), (Side::New, format!("{TAG}_r"))] {
+            let tables = "FROM pg_class WHERE relname IN ('chosen', 'lent', 'plain')";
+            let give_back = identity::give_back(&publication).replace("$1", "oid");
+            run_locally(
+                &pair,
+                side,
+                &format!("{}; {give_back} {tables}", identity::drop_trigger(&publication)),
+            );
+            let found = format!(
+                "SELECT relname, relreplident, obj_description(reltype, 'pg_type') {tables} ORDER BY 1"
+            );
+            assert_eq!(
+                pair.server(side).sql("app", &found),
+                "chosen|f|its own\nlent|d|\nplain|f|\n",
+                "{side:?}"
+            );
+        }
+    });
+}

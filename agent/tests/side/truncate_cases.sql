@@ -13,6 +13,11 @@ INSERT INTO base VALUES (3); BEGIN; SAVEPOINT s; TRUNCATE base; ROLLBACK TO s; I
 SET session_replication_role = replica; TRUNCATE base;
 -- with disabled triggers
 INSERT INTO base VALUES (5); ALTER TABLE base DISABLE TRIGGER ALL; TRUNCATE base; ALTER TABLE base ENABLE TRIGGER ALL;
+-- with triggers that an ordinary owner has disabled
+CREATE TABLE owned (id int PRIMARY KEY); ALTER TABLE owned OWNER TO client; SET ROLE client; INSERT INTO owned VALUES (1);
+BEGIN; ALTER TABLE owned DISABLE TRIGGER ALL; TRUNCATE owned; ALTER TABLE ONLY public.owned ENABLE TRIGGER ALL; COMMIT;
+-- after that
+INSERT INTO owned VALUES (2); TRUNCATE owned; INSERT INTO owned VALUES (2); DROP TABLE owned;
 -- by an ordinary role, in a function, at another isolation level
 INSERT INTO t (v) VALUES ('a'); SET ROLE client;
 BEGIN ISOLATION LEVEL SERIALIZABLE; DO $$ BEGIN TRUNCATE t; END $$; COMMIT;

@@ -22,6 +22,10 @@ BEGIN
     END LOOP;
   END IF;
   PERFORM {schema}.unlist({schema}.relation(t)) FROM jsonb_array_elements(entry.facts -> 'unlogged') AS t;
+  IF entry.tag = 'ALTER TABLE' AND statement ~* '\mTRIGGER\s+ALL\M' THEN
+    PERFORM {schema}.unwatch_for_statement(
+      ARRAY(SELECT {schema}.relation(t) FROM jsonb_array_elements(entry.facts -> 'tables') AS t));
+  END IF;
   IF entry.tag = 'ALTER TABLE' AND statement ~* '\m(ATTACH|INHERIT)\M' THEN
     PERFORM {schema}.match_parents(entry);
   END IF;

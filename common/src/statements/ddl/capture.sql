@@ -123,6 +123,11 @@ BEGIN
     PERFORM {schema}.note_changed_triggers(relations, span, {schema}.is_replay()
       OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());
   END IF;
+  IF tag = 'ALTER TABLE' AND coalesce(sources[1] ->> 'outline', current_setting('pgleap.statement', true))
+    ~* '\mREPLICA\s+IDENTITY\s+FULL\M'
+  THEN
+    PERFORM {schema}.keep_identity({schema}.target(tag));
+  END IF;
   IF tag = 'COMMENT' AND objects <> '[]' THEN
     facts := jsonb_build_object('comment', {schema}.changed_comment());
   END IF;
@@ -257,6 +262,7 @@ BEGIN
   IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;
   END IF;
+  IF TG_TAG = 'ALTER TABLE' THEN PERFORM {schema}.rewatch_tables(); END IF;
   settings := jsonb_strip_nulls(current_setting('pgleap.caller_settings')::jsonb);
   is_replay := {schema}.is_replay();
   dropped := {schema}.take('dropped ' || {schema}.frame(context), '{"keys": {}}');
@@ -320,18 +326,25 @@ BEGIN
         -- REASSIGN OWNED usually comes first.
         PERFORM {schema}.send_owners();
       ELSIF source ->> 'outline' ~* '\mSET\s+UNLOGGED\M' THEN
-        -- PostgreSQL refuses that for a listed table. If the role does not own the table, the statement fails and this
-        -- is rolled back.
-        PERFORM {schema}.unlist(t)
-        FROM {schema}.find_relation(
-            {schema}.part(source, '^(ALTER\s+TABLE\s+(?:IF\s+EXISTS\M\s*)?(?:ONLY\M\s*)?)({name})'),
-            replace(settings ->> 'search_path', '"$user"', quote_ident(role))) AS t
-          JOIN pg_class c ON c.oid = t
-        WHERE pg_has_role(role, c.relowner, 'USAGE');
+        -- PostgreSQL refuses that for a listed table.
+        PERFORM {schema}.unlist(t) FROM {schema}.altered_table(source, role, settings) AS t;
+      END IF;
+      IF source ->> 'outline' ~* '\mTRIGGER\s+ALL\M' THEN
+        PERFORM {schema}.unwatch_for_statement(ARRAY(SELECT {schema}.altered_table(source, role, settings)));
       END IF;
     END LOOP;
   END IF;
 END $$;
+
+-- The table of an ALTER TABLE that is about to run. If the role does not own it, the statement fails anyway.
+CREATE FUNCTION {schema}.altered_table(source jsonb, role name, settings jsonb) RETURNS SETOF oid LANGUAGE sql AS $$
+  SELECT t
+  FROM {schema}.find_relation(
+      {schema}.part(source, '^(ALTER\s+TABLE\s+(?:IF\s+EXISTS\M\s*)?(?:ONLY\M\s*)?)({name})'),
+      replace(settings ->> 'search_path', '"$user"', quote_ident(role))) AS t
+    JOIN pg_class c ON c.oid = t
+  WHERE pg_has_role(role, c.relowner, 'USAGE')
+$$;
 
 CREATE FUNCTION {schema}.find_relation(name text, path text)
 RETURNS oid LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$

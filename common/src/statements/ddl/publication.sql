@@ -128,6 +128,21 @@ BEGIN
   EXECUTE format('SELECT %I.replace_identity($1)', functions) USING of_table;
 END $$;
 
+-- A user has chosen the replica identity that identity.rs had lent the table, so it must not be restored.
+CREATE FUNCTION {schema}.keep_identity(of_table oid) RETURNS void LANGUAGE plpgsql
+SET session_replication_role = replica SET pgleap.local = 'internal' AS $$
+DECLARE one record;
+BEGIN
+  FOR one IN
+    SELECT reltype::regtype AS type, nullif(noted[1], '') AS comment
+    FROM pg_class,
+      regexp_match(obj_description(reltype, 'pg_type'), '^pgleap: replica identity was ., is f\n?(.*)$') AS noted
+    WHERE oid = of_table AND relreplident = 'f' AND noted IS NOT NULL
+  LOOP
+    EXECUTE format('COMMENT ON TYPE %s IS %L', one.type, one.comment);
+  END LOOP;
+END $$;
+
 -- Publishes tables that no event has reported (EXPLAIN ANALYZE CREATE TABLE AS), or whose transaction did not see the
 -- publication yet. Returns the names of those that others have locked.
 CREATE FUNCTION {schema}.publish_missing() RETURNS text LANGUAGE plpgsql AS $$

@@ -97,3 +97,19 @@ BEGIN
   EXECUTE format('TRUNCATE ONLY %s', of_table::regclass);
   PERFORM {schema}.show_triggers(hidden, true);
 END $$;
+
+-- Only a superuser may disable or enable an internal trigger, and ALTER TABLE ... TRIGGER ALL includes it. So the table
+-- lacks it during that statement. `rewatch_tables` ends this.
+CREATE FUNCTION {schema}.unwatch_for_statement(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF @replicates_truncate() OR tables = '{}' THEN RETURN; END IF;
+  PERFORM {schema}.lock_tables(tables, 'SHARE ROW EXCLUSIVE');
+  PERFORM {schema}.unwatch_tables(tables);
+  PERFORM {schema}.remember('unwatched', coalesce({schema}.recall('unwatched'), '[]') || to_jsonb(tables));
+END $$;
+
+CREATE FUNCTION {schema}.rewatch_tables() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  IF @replicates_truncate() THEN RETURN; END IF;
+  PERFORM {schema}.watch_tables(ARRAY(SELECT jsonb_array_elements_text({schema}.take('unwatched', '[]'))::oid));
+END $$;
