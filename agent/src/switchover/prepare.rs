@@ -611,7 +611,8 @@ async fn check_truncates(view: &View, sessions: &Sessions) -> Result<()> {
                 database.facts.database,
                 view.node().name
             );
-            let error = StepError::unspecified(message).with_detail("VACUUM or DDL has locked it.");
+            let error = StepError::unspecified(message)
+                .with_detail("The agent adds it once nothing locks the table.");
             return Err(retriable(error));
         }
     }
