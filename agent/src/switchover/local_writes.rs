@@ -90,6 +90,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     let (session, schema, options) = (&database.session, &view.cluster.tag, options(view));
     let context = || format!("could not check replication slot \"{slot}\" for local writes");
     let count_without = async |replaced: &str| {
+        let _held = pgleap_host::fence::hold_idle_slot(view.node(), slot).await;
         session
             .fetch(&session.expand(COUNT), &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
             .await

@@ -431,6 +431,7 @@ pub(super) async fn advance_one(view: &View, database: &Database, position: Lsn)
     };
     // Uses the position that was read while the node was fenced, and not one that the server finds later.
     let goal = position.to_string();
+    let _held = fence::hold_idle_slot(view.node(), name).await;
     let reached = if database.session.version().has(Feature::SlotAdvance) {
         let advance = Statement::AdvanceSlot.sql(Evidence::Replicated);
         let sql = format!("SELECT end_lsn::text AS lsn FROM {advance}($1::text::name, $2::text::pg_lsn)");

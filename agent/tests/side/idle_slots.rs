@@ -1,6 +1,8 @@
 //! The idle slots of a subscriber that writes enough WAL to get a reader.
 
+use futures::FutureExt;
 use pgleap_agent::switchover::advance_idle;
+use pgleap_host::fence::hold_idle_slot;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::Side;
 use pgleap_system::error::Code;
@@ -159,5 +161,25 @@ fn slow_reader_is_bypassed_without_missing_a_local_write() {
             assert_eq!(advance(&pair, Side::Old).await, rows);
             assert_eq!(pair.old.sql("app", &format!("SELECT count(*) {READER}")), "0\n");
         }
+    });
+}
+
+#[test]
+fn count_excludes_other_statements_on_its_slot() {
+    scenario("idle_slots::count_excludes_other_statements_on_its_slot", async || {
+        let pair = pair().await;
+        let (node, slot) = (&pair.new.node, &pair.cluster.databases[0].reverse_slot);
+        pair.new.sql("app", "SET transaction_read_only = off; INSERT INTO t VALUES (-1, 'local')");
+        // The output plugin needs this catalog for the first row.
+        let blocker = pgleap_postgres::sql::connect(node, "app").await.unwrap();
+        blocker.batch_execute("BEGIN READ WRITE; LOCK pg_publication").await.unwrap();
+        let observe = async {
+            let is_read = "SELECT FROM pg_replication_slots WHERE slot_name::text = $1 AND active";
+            while blocker.execute(is_read, &[slot]).await.unwrap() == 0 {}
+            let is_free = hold_idle_slot(node, slot).now_or_never().is_some();
+            blocker.batch_execute("ROLLBACK").await.unwrap();
+            is_free
+        };
+        assert_eq!(tokio::join!(advance(&pair, Side::New), observe), (1, false));
     });
 }

@@ -40,7 +40,9 @@ use pgleap_proto::node::Node;
 pub use apply::errors as configuration_errors;
 pub use children::{Activity, activity};
 pub use file::{Content, HbaFile};
-pub use node_lock::{exclude_migrations, exclude_switchovers, hold, hold_skip_check, hold_subscriptions};
+pub use node_lock::{
+    exclude_migrations, exclude_switchovers, hold, hold_idle_slot, hold_skip_check, hold_subscriptions,
+};
 pub use prepared::{Fence, prepare};
 pub use read_only::Databases;
 pub use rewritten::{GuardRecord, resume};

@@ -34,6 +34,12 @@ pub(super) async fn hold_triggers(node: &Node) -> OwnedMutexGuard<()> {
     acquire(format!("triggers of {}", node.id().0)).await
 }
 
+/// For one statement that reads or moves an idle slot, which the server allows only one process at a time. No other lock
+/// is taken meanwhile.
+pub async fn hold_idle_slot(node: &Node, slot: &str) -> OwnedMutexGuard<()> {
+    acquire(format!("slot {slot} of {}", node.id().0)).await
+}
+
 /// For a whole switchover attempt. Waits for a migration of the node's functions that is in progress.
 pub async fn exclude_migrations(node: &Node) -> OwnedRwLockReadGuard<()> {
     migration_lock(node).read_owned().await

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pgleap_common::statements::schema_of;
+use pgleap_host::fence;
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::slots::READER;
 use pgleap_postgres::sql::{self, Session};
@@ -14,7 +15,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{Attachment, waldump};
 
-/// How long the idle slot may be in use by another statement.
+/// How long the idle slot may be in use by its reader.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Also ends the slot's reader, which the next advance starts again.
@@ -59,7 +60,10 @@ pub(super) async fn applied(of: &Attachment, session: &Session, wal: Lsn) -> Res
         else {
             return Ok(Applied { commits: Vec::new(), known_from: Lsn(u64::MAX) });
         };
-        let rows = session.query(APPLIED, &[&slot.get::<_, &str>(0)]).await;
+        let name: &str = slot.get(0);
+        let held = fence::hold_idle_slot(required(&of.request.node, "node")?, name).await;
+        let rows = session.query(APPLIED, &[&name]).await;
+        drop(held);
         if rows.as_ref().is_err_and(|error| error.code() == Some(&SqlState::OBJECT_IN_USE))
             && wait.again().await
         {

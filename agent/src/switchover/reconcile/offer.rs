@@ -132,6 +132,7 @@ async fn read(view: &View, database: &Database, upto: Lsn) -> Result<OfferedRows
     let from = sql::lsn(&session.query_one(POSITION, &[&slot]).await.with_context(context)?, "lsn")?;
     let (position, options) = (upto.to_string(), local_writes::options(view));
     let parameters: [&(dyn ToSql + Sync); 3] = [&slot, &position, &options];
+    let _reading = pgleap_host::fence::hold_idle_slot(view.node(), &slot).await;
     let messages = session.query_raw(&session.expand(CHANGES), parameters).await.with_context(context)?;
     let mut messages = pin!(messages);
     let (mut changes, mut bytes) = (Changes::new(session.charset()), 0);
