@@ -266,6 +266,30 @@ fn subscriber_follows_the_consumers_in_the_background() {
 }
 
 #[test]
+fn placeholder_on_version_10_is_dropped_when_it_retains_wal() {
+    scenario("handover::placeholder_on_version_10_is_dropped_when_it_retains_wal", async || {
+        let pair = with_subscription_owner(Pair::new(10, 18).await);
+        pair.switch(Side::Old).await;
+        let create = |slot: &str| format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
+        let third = server("third", 15);
+        pair.new.sql("app", "SET pgleap.local = on; CREATE PUBLICATION feed");
+        third.sql("postgres", &subscribe("downstream", &pair.new));
+        pair.new.until("app", "SELECT active FROM pg_replication_slots WHERE slot_name = 'downstream'");
+        pair.old.sql("app", &format!("{}; {}", create("downstream"), create("own")));
+        let background =
+            Background::connect(&pair.place.config, &pair.cluster, Side::Old, &pair.place.tls).await.unwrap();
+        background.follow_consumers().await.unwrap();
+        assert_eq!(pair.old.sql("app", SLOTS), "downstream own\n");
+        // More than 1 GiB.
+        for _ in 0..17 {
+            switch_wal(&pair.old);
+        }
+        background.follow_consumers().await.unwrap();
+        assert_eq!(pair.old.sql("app", SLOTS), "own\n");
+    });
+}
+
+#[test]
 fn slot_that_was_left_behind_keeps_its_changes() {
     scenario("handover::slot_that_was_left_behind_keeps_its_changes", async || {
         let (mut pair, third) = (pair_with(SCHEMA).await, server("third", 15));
