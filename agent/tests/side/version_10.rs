@@ -102,6 +102,41 @@ fn target_without_a_trigger_is_refused() {
 }
 
 #[test]
+fn table_that_lacked_its_trigger_is_compared() {
+    scenario("version_10::table_that_lacked_its_trigger_is_compared", async || {
+        let pair = pair().await;
+        pair.old.sql("app", "INSERT INTO t (v) VALUES ('stays on the subscriber')");
+        run_locally(&pair, Side::Old, &format!("SELECT {TAG}.unwatch_tables(ARRAY['t'::regclass::oid])"));
+        pair.old.sql("app", "TRUNCATE t");
+        run_locally(&pair, Side::Old, &pgleap_common::statements::ddl::maintain(TAG, true));
+        arrived(&pair, Side::Old, "the upkeep");
+        let tasks = format!("SELECT tag, relation::regclass FROM {TAG}.tasks()");
+        assert_eq!(pair.new.sql("app", &tasks), "COMPARE|t\n");
+    });
+}
+
+/// The context of a statement names an SQL function without its arguments.
+const OVERLOADS: &str = "
+CREATE TABLE emptied (id int PRIMARY KEY); CREATE TABLE checked (id int PRIMARY KEY);
+INSERT INTO emptied VALUES (1); INSERT INTO checked VALUES (1);
+CREATE FUNCTION empty() RETURNS boolean LANGUAGE sql AS 'TRUNCATE public.emptied; SELECT true';
+CREATE FUNCTION change(int) RETURNS void LANGUAGE sql AS 'ALTER TABLE public.emptied DISABLE TRIGGER ALL';
+CREATE FUNCTION change(text) RETURNS void LANGUAGE sql AS 'ALTER TABLE public.checked ADD CHECK (public.empty())';";
+
+#[test]
+fn truncate_within_another_alter_table_is_noticed() {
+    scenario("version_10::truncate_within_another_alter_table_is_noticed", async || {
+        let pair = pair().await;
+        run_strictly(&pair.old, "the functions", OVERLOADS);
+        let sent = format!("SELECT facts #>> '{{unwatched,0,1}}' FROM {TAG}.ddl WHERE facts ? 'unwatched'");
+        pair.old.sql("app", "ALTER TABLE emptied ENABLE TRIGGER ALL; ALTER TABLE checked ENABLE TRIGGER ALL");
+        assert_eq!(pair.old.sql("app", &sent), "");
+        pair.old.sql("app", "SELECT change('text')");
+        assert_eq!(pair.old.sql("app", &sent), "emptied\n");
+    });
+}
+
+#[test]
 fn triggers_come_and_go_beside_writers_and_within_the_lock_table() {
     scenario("version_10::triggers_come_and_go_beside_writers_and_within_the_lock_table", async || {
         let limits = "max_connections = 25\nmax_locks_per_transaction = 10\nmax_prepared_transactions = 0";

@@ -192,6 +192,9 @@ BEGIN
     PERFORM {schema}.lend_paths(NEW, NULL);
     PERFORM {schema}.show_triggers(shown, false);
     RETURN NEW;
+  ELSIF NEW.facts ? 'unwatched' THEN
+    PERFORM {schema}.after_replay(jsonb_build_object('rewritten', NEW.facts -> 'unwatched'));
+    RETURN NEW;
   ELSIF NEW.tag = 'TRUNCATE' THEN
     PERFORM {schema}.suspend_triggers({schema}.relation(NEW.facts -> 'truncated'));
     RETURN NEW;

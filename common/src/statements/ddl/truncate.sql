@@ -28,6 +28,13 @@ BEGIN
   PERFORM {schema}.invalidate(added);
 END $$;
 
+-- These tables may have been truncated while they lacked the trigger, so the subscriber compares them.
+CREATE FUNCTION {schema}.send_unwatched(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  PERFORM {schema}.send('TRUNCATE', NULL, '{}', jsonb_build_object('unwatched', {schema}.names(tables)), NULL)
+  WHERE tables <> '{}' AND NOT {schema}.is_subscriber();
+END $$;
+
 -- Adds some of the missing triggers, within the size of the lock table. Returns the tables that still lack one.
 CREATE FUNCTION {schema}.watch_remaining_tables() RETURNS oid[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -39,6 +46,7 @@ BEGIN
   FOREACH id IN ARRAY tables[:200] LOOP
     BEGIN
       EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', id::regclass);
+      PERFORM {schema}.send_unwatched({schema}.unwatched(ARRAY[id]));
       PERFORM {schema}.watch_tables(ARRAY[id]);
     EXCEPTION WHEN lock_not_available OR undefined_table THEN NULL;
     END;
@@ -85,7 +93,8 @@ BEGIN
   IF NOT FOUND THEN
     RETURN;
   ELSIF entry.state = 's' AND {schema}.is_seeding() THEN
-    -- Otherwise the table was copied after the statement.
+    -- Otherwise the table was copied after the statement, and also after its commit: a reader waits for the lock of an
+    -- open transaction, and then rejects the new file.
     IF at <= entry.lsn THEN RETURN; END IF;
   ELSIF entry.state <> 'r' THEN
     -- A table synchronization worker would miss the statement, unless it has yet to take its snapshot.
@@ -108,8 +117,16 @@ BEGIN
   PERFORM {schema}.remember('unwatched', coalesce({schema}.recall('unwatched'), '[]') || to_jsonb(tables));
 END $$;
 
+-- The statement's own table cannot be truncated while it runs. But the tables were found by name, possibly in the text
+-- of another statement. A table that this transaction has truncated has its row in pg_class.
 CREATE FUNCTION {schema}.rewatch_tables() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE tables oid[];
 BEGIN
   IF @replicates_truncate() THEN RETURN; END IF;
-  PERFORM {schema}.watch_tables(ARRAY(SELECT jsonb_array_elements_text({schema}.take('unwatched', '[]'))::oid));
+  tables := ARRAY(SELECT jsonb_array_elements_text({schema}.take('unwatched', '[]'))::oid);
+  IF tables = '{}' THEN RETURN; END IF;
+  PERFORM {schema}.send_unwatched(ARRAY(
+    SELECT oid FROM pg_class WHERE oid = ANY (tables) AND age(xmin) <= 0
+    EXCEPT SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_class'::regclass));
+  PERFORM {schema}.watch_tables(tables);
 END $$;
