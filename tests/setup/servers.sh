@@ -45,8 +45,10 @@ for spec in "$@"; do
         program=$(./newest.sh /usr/bin/vip-manager vip-manager2)
         provide PGLEAP_VIP_MANAGER "$program" "$program"
     elif bin=$(./postgres.sh "$spec"); then
+        # The harness calls 9.6 major 9.
+        name=${name%.6}
         provide "PGLEAP_PG${name/-/_}_BIN" "$bin" "$bin/postgres"
-    elif [[ $spec =~ ^(10|11|12|14|17-older|19)$ ]]; then
+    elif [[ $spec =~ ^(9.6|10|11|12|14|17-older|19)$ ]]; then
         # No stable Debian suite has these.
         say "could not install PostgreSQL $spec: the tests that need it will be skipped"
     else
