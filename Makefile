@@ -56,8 +56,12 @@ setup-pgvector:
 setup-metrics:
 	tests/setup/packages.sh prometheus
 
-setup-versions:
+setup-versions: setup-pglogical
 	tests/setup/servers.sh 10 11 12 13 14 16 17 17-older 19
+
+setup-pglogical: setup-servers
+	tests/setup/servers.sh 9.6
+	tests/setup/pglogical.sh 9.6 15 18
 
 setup-managed: setup-compiler
 	tests/setup/servers.sh 11 14 15 18
@@ -114,6 +118,9 @@ major = $$(echo "$(OPTIONS)" | grep -oP -- '--$(1)[ =]+\K\S+' || echo $(2))
 playground:
 	@tests/setup/servers.sh $(call major,old,15) $(call major,new,18)
 	$(BUILD) --bin reaper --bin playground
+ifneq (,$(filter 9.6 --old=9.6,$(OPTIONS)))
+	tests/setup/pglogical.sh 9.6 $(call major,new,18)
+endif
 ifneq (,$(filter --managed,$(OPTIONS)))
 	tests/setup/provider.sh $(call major,old,15) $(call major,new,18)
 endif
@@ -223,4 +230,4 @@ clean:
 .PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-managed setup-snapshots setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
-.PHONY: setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-pglogical setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

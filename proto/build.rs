@@ -51,6 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "StagePooler.keeps_original",
                 "TakePort.rest_port",
                 "Node.swaps_port",
+                "Node.pglogical",
                 "StageBalancer.on_new",
                 "ConvertMember.pauses_old",
                 "Validate.skips_rows",

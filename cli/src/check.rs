@@ -153,10 +153,12 @@ impl Restart {
     }
 
     fn script(&self) -> String {
+        // In a single literal, a list of libraries would be the name of one.
+        let list = |value: &str| Vec::from_iter(value.split(',').map(literal)).join(", ");
         let lines = self
             .settings
             .iter()
-            .map(|(name, value)| format!("ALTER SYSTEM SET {} = {};\n", ident(name), literal(value)));
+            .map(|(name, value)| format!("ALTER SYSTEM SET {} = {};\n", ident(name), list(value)));
         format!(
             "-- Without Patroni, set these on every node with psql -v settings=on, and restart it.\n\\if :{{?settings}}\n{}\\endif",
             String::from_iter(lines)

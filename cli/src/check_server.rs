@@ -17,10 +17,8 @@ pub(super) async fn events(connection_string: &str, to: u32) -> Result<Vec<Check
     if let Some(reason) =
         version.unsupported_source().or((to < version.0).then_some("--to is an older version"))
     {
-        return Err(StepError::unspecified(format!(
-            "cannot upgrade PostgreSQL {} to {to}: {reason}",
-            version.0
-        )));
+        let from = if version.0 == 0 { "this server".to_owned() } else { format!("PostgreSQL {version}") };
+        return Err(StepError::unspecified(format!("cannot upgrade {from} to {to}: {reason}")));
     }
     let role = session
         .query_one("SELECT current_setting('is_superuser')::boolean", &[])

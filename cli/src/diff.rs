@@ -1,6 +1,7 @@
 //! `pgleap diff`: the schema differences between the two clusters.
 
 use clap::Args;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_core::format::DIFFERENCE_CLASSES;
 use pgleap_proto::fleet::{Change, DiffReply, DiffRequest, Difference};
@@ -37,7 +38,7 @@ impl Diff {
 fn render(reply: &DiffReply, out: &Out) -> Vec<String> {
     let side = |sign: &str, side: &str, major: u32| {
         let writes = if reply.writer == side { ", accepts writes" } else { "" };
-        out.paint(Tone::Strong, &format!("{sign} {side} cluster, PostgreSQL {major}{writes}"))
+        out.paint(Tone::Strong, &format!("{sign} {side} cluster, PostgreSQL {}{writes}", PgVersion(major)))
     };
     let mut lines = vec![side("---", "old", reply.old_major), side("+++", "new", reply.new_major)];
     if !reply.unexplained.is_empty() {

@@ -1,6 +1,7 @@
 //! `pgleap finish`: ends an operation and drops reverse replication.
 
 use clap::Args;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::list_deletions_request::Command;
 use pgleap_proto::fleet::{FinishRequest, OperationStatus, StatusRequest};
 
@@ -26,7 +27,7 @@ pub struct Finish {
     #[arg(long)]
     remove_old: bool,
     /// Major version to keep; required if writes never moved to the new cluster
-    #[arg(long, value_name = "MAJOR")]
+    #[arg(long, value_name = "MAJOR", value_parser = super::values::major)]
     stay_on: Option<u32>,
     /// "dependents": a slot, subscription, standby or foreign server may depend on the retired cluster. Or a loss that the refusal names
     #[arg(id = "consents", long = "accept", value_delimiter = ',', value_name = "WHAT", value_parser = consent)]
@@ -113,7 +114,7 @@ fn consent(value: &str) -> Result<String, &'static str> {
 
 /// States which cluster is kept and which is retired.
 fn describe_outcome(operation: &OperationStatus) -> String {
-    let old = format!("old cluster (PostgreSQL {})", operation.old_major);
+    let old = format!("old cluster (PostgreSQL {})", PgVersion(operation.old_major));
     let new = format!("new cluster (PostgreSQL {})", operation.new_major);
     let (kept, retired) = if traffic::writes_on_new(operation) { (new, old) } else { (old, new) };
     format!("The {kept} is kept, and the {retired} is retired.")

@@ -3,6 +3,7 @@
 
 use std::process::Stdio;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::Diagnostic;
 use serde::Deserialize;
 
@@ -91,6 +92,9 @@ pub(super) async fn query_with(psql: &mut tokio::process::Command) -> Result<Imp
         return Err(failed(&lines.join("\n")).with_hint(hint).into());
     }
     let info: ServerInfo = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
+    if let Some(reason) = PgVersion::of_number(info.version).unsupported_source() {
+        return Err(Diagnostic::unspecified(reason).into());
+    }
     if info.recovering {
         let error = Diagnostic::unspecified("cannot import from a standby");
         return Err(error.with_hint("Connect to the primary, which knows all standbys.").into());
@@ -140,7 +144,7 @@ fn describe(info: ServerInfo, here: &str) -> ImportedCluster {
         // Debian calls clusters 15/main.
         scope: info.name.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("main").to_owned(),
         without_patroni: true,
-        major: info.version / 10_000,
+        major: PgVersion::of_number(info.version).0,
         bin_dir: info.bin_dir.unwrap_or_default(),
         superuser: info.superuser,
         tablespaces: info.tablespaces,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_core::plan::Phase;
 use pgleap_proto::fleet::{PlanReply, PlanRequest};
@@ -85,7 +86,7 @@ fn render_summary(out: &Out, plan: &PlanReply) -> String {
     let mut lines = vec![format!(
         "{}  {} → {}, {}",
         out.paint(Tone::Strong, &plan.cluster),
-        plan.old_major,
+        PgVersion(plan.old_major),
         plan.new_major,
         count(plan.steps.len(), "step", "steps")
     )];

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use clap::Args;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::bytes;
 use pgleap_proto::fleet::{
     CancelRequest, CompareStatementsReply, OperationStatus, StartRequest, TrySwitchoverReply,
@@ -177,7 +178,7 @@ impl Report {
 
 fn render(report: &Report, out: &Out) -> Vec<String> {
     let OperationStatus { cluster, old_major, new_major, phases, .. } = &report.status;
-    let title = format!("rehearsal of {cluster}, PostgreSQL {old_major} -> {new_major}");
+    let title = format!("rehearsal of {cluster}, PostgreSQL {} -> {new_major}", PgVersion(*old_major));
     let mut lines = vec![out.paint(Tone::Strong, &title)];
     let width = phases.iter().map(|phase| phase.name.len()).max().unwrap_or_default();
     for phase in phases.iter().filter(|phase| phase.seconds > 0.0 || phase.complete) {

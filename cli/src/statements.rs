@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest, StatementComparison};
 
@@ -73,6 +74,7 @@ pub(super) fn has_regression(reply: &CompareStatementsReply) -> bool {
 /// The text output: more expensive plans first, then other changed plans.
 pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     let CompareStatementsReply { old_major, new_major, statements, sql_seconds } = reply;
+    let old_major = PgVersion(*old_major);
     let mut lines = Vec::new();
     if *sql_seconds > 0.0 {
         lines.push(format!("the SQL file ran for {}", format::seconds(*sql_seconds)));

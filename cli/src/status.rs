@@ -2,6 +2,7 @@
 
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::EXPIRY_WARNING_PERIOD;
 use pgleap_common::units::bytes;
 use pgleap_proto::Code;
@@ -120,7 +121,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     lines.push(format!(
         "{}  {} → {}  {}  {}  since {} by {}",
         out.paint(Tone::Strong, &pgleap_core::format::labelled(&operation.cluster, operation.rehearsal)),
-        operation.old_major,
+        PgVersion(operation.old_major),
         operation.new_major,
         operation.operation,
         out.paint(tone, &format!("{}{attention}", operation.state)),

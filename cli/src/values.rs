@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::parse_duration;
 
 /// Parses a percentage from 0 to 100, with or without a percent sign.
@@ -51,9 +52,15 @@ pub(super) fn prewarm(text: &str) -> Result<u32, String> {
     }
 }
 
+/// The major version of either cluster.
+pub(super) fn major(text: &str) -> Result<u32, std::num::ParseIntError> {
+    let oldest = PgVersion::OLDEST_SOURCE;
+    if text == oldest.to_string() { Ok(oldest.0) } else { text.parse() }
+}
+
 /// The major version of a new cluster.
 pub(super) fn new_major() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(i64::from(pgleap_common::pg_version::PgVersion::OLDEST_TARGET.0)..=40)
+    clap::value_parser!(u32).range(i64::from(PgVersion::OLDEST_TARGET.0)..=40)
 }
 
 #[cfg(test)]

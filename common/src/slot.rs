@@ -77,13 +77,18 @@ impl<'a> SlotName<'a> {
     /// A query that creates the slot, and returns `lsn` as text. A physical slot reserves WAL at once. `failover` exists
     /// since 17.
     pub fn create(self, failover: bool) -> String {
+        self.create_with("pgoutput", failover)
+    }
+
+    /// As [`SlotName::create`], with this output plugin.
+    pub fn create_with(self, plugin: &str, failover: bool) -> String {
         let (kind, argument) = match self {
-            SlotName::Physical(_) | SlotName::Session(Purpose::Clone) => ("physical", "true"),
-            _ => ("logical", "'pgoutput'"),
+            SlotName::Physical(_) | SlotName::Session(Purpose::Clone) => ("physical", "true".to_owned()),
+            _ => ("logical", format!("'{plugin}'")),
         };
         let options = if failover { ", failover => true" } else { self.lifetime() };
         format!(
-            "SELECT lsn::text AS lsn FROM pg_create_{kind}_replication_slot({}, {argument}{options})",
+            "SELECT lsn::text AS lsn FROM pg_create_{kind}_replication_slot({}, {argument}{options}) AS created(name, lsn)",
             self.sql()
         )
     }

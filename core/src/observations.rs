@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use pgleap_common::pg_version::release_name;
 use pgleap_proto::agent::{ConfigurationItem, ServerFacts};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{Finding, FollowerProblem};
@@ -84,7 +85,7 @@ fn settings(server: &ServerFacts) -> Option<&[ConfigurationItem]> {
 
 fn releases(numbers: impl IntoIterator<Item = u32>) -> String {
     let distinct = BTreeSet::from_iter(numbers).into_iter();
-    Vec::from_iter(distinct.map(|number| format!("{}.{}", number / 10_000, number % 10_000))).join(" and ")
+    Vec::from_iter(distinct.map(release_name)).join(" and ")
 }
 
 fn packed(versions: String, verb: &'static str, lines: &[String]) -> Observation {

@@ -45,6 +45,9 @@ const USED: &str =
     "(c.oid = 100 OR c.oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))";
 
 async fn find(session: &Session, condition: &str) -> Result<Vec<Collation>> {
+    if !session.version().has(Feature::CollationProviders) {
+        return Ok(Vec::new());
+    }
     let context = || "could not read the collation versions";
     // Databases record a version since 15. Before, libc is their only provider. 13 does not return the
     // version of the default collation, so the query takes that of another collation with the same locale.

@@ -15,6 +15,7 @@ use tokio_postgres::Config;
 use tokio_postgres::error::SqlState;
 
 use crate::authentication::Secret;
+use crate::dialect::Dialect;
 use crate::socket::{Endpoint, Socket, send};
 use crate::sql::Session;
 use crate::{Server, authentication, encoding, remote};
@@ -129,6 +130,7 @@ impl<'a> Connector<'a> {
             Err(error) if refusals.iter().any(|code| error.has_sqlstate(code)) => self.log_in("").await?,
             session => session?,
         };
+        session.set_pglogical(self.node.pglogical);
         // Unlike parameters of the login, SET leaves the server's own values in pg_settings.reset_val.
         let set = String::from_iter(
             settings(session.version()).map(|(name, value)| format!("SET {name} = '{value}';")),
@@ -175,7 +177,8 @@ impl<'a> Connector<'a> {
                     .await?;
             }
             for command in commands {
-                let command = charset.encode(command).map_err(|_| ErrorKind::InvalidInput)?;
+                let command = Dialect::new(PgVersion(self.node.major), self.node.pglogical).adapt(command);
+                let command = charset.encode(&command).map_err(|_| ErrorKind::InvalidInput)?;
                 messages.put_u8(b'Q');
                 messages.put_i32(i32::try_from(command.len() + 5).map_err(io::Error::other)?);
                 messages.put_slice(std::ffi::CString::new(command)?.as_bytes_with_nul());

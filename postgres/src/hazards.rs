@@ -20,16 +20,22 @@ pub struct Hazard {
 
 /// The hazards in one database of a subscriber with this major version.
 pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
+    let applies_as_owner = PgVersion(major).has(Feature::ApplyAsOwner) && !session.uses_pglogical();
     let kinds = [
-        (true, NO_REPLICA_IDENTITY, "an UPDATE or DELETE will stop replication", "add a primary key"),
         (
-            PgVersion(major).has(Feature::ApplyAsOwner),
+            true,
+            unreplicable_tables(session),
+            "an UPDATE or DELETE will stop replication",
+            "add a primary key",
+        ),
+        (
+            applies_as_owner,
             FORCED_ROW_SECURITY,
             "forced row-level security slows replication down, and may stop it",
             "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished, if the owner may see all rows",
         ),
         (
-            PgVersion(major).has(Feature::ApplyAsOwner),
+            applies_as_owner,
             OWNERS_WITHOUT_PRIVILEGES,
             "a change for which the table's owner lacks the privilege will stop replication",
             "GRANT ALL ON TABLE … TO the owner until the operation is finished",
@@ -74,6 +80,45 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
     Ok(hazards)
 }
 
+/// The query for the tables whose changes cannot be replicated. Its columns are those of `NO_REPLICA_IDENTITY`.
+pub fn unreplicable_tables(session: &Session) -> &'static str {
+    if session.uses_pglogical() { UNFIT_FOR_PGLOGICAL } else { NO_REPLICA_IDENTITY }
+}
+
+/// pglogical finds a row only by the index of its replica identity, and cannot defer the check of an index. A new
+/// key is proposed only if no other role inserts, because that would lack the privilege for its sequence.
+const UNFIT_FOR_PGLOGICAL: &str = "\
+WITH tables AS (
+  SELECT c.oid, format('%I.%I', n.nspname, c.relname) AS name, c.relreplident,
+    NOT c.relhassubclass AND c.reloftype = 0
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisprimary)
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute
+      WHERE attrelid = c.oid AND (attname = 'row_id' OR attacl IS NOT NULL))
+    AND NOT EXISTS (SELECT FROM aclexplode(c.relacl) WHERE privilege_type = 'INSERT' AND grantee <> c.relowner)
+    AS takes_serial
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+  WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND n.nspname !~ '^(pgleap_|pglogical$)')
+SELECT c.name || CASE c.relreplident WHEN 'n' THEN ': REPLICA IDENTITY NOTHING' WHEN 'f' THEN ': REPLICA IDENTITY FULL'
+         WHEN 'i' THEN ': its replica identity index is missing or invalid' ELSE ': no usable primary key' END,
+       CASE WHEN k.is_primary THEN format('ALTER TABLE %s REPLICA IDENTITY DEFAULT;', c.name)
+         WHEN k.name IS NOT NULL THEN format('ALTER TABLE %s REPLICA IDENTITY USING INDEX %I;', c.name, k.name)
+         WHEN c.takes_serial
+         THEN format('ALTER TABLE %s ADD COLUMN row_id bigserial PRIMARY KEY, REPLICA IDENTITY DEFAULT;', c.name) END,
+       k.name IS NULL
+FROM tables c LEFT JOIN LATERAL (
+  SELECT x.relname AS name, i.indisprimary AS is_primary
+  FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
+  WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL
+    AND i.indexprs IS NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a
+      WHERE a.attrelid = c.oid AND NOT a.attnotnull AND a.attnum = ANY (i.indkey::int2[]))
+  ORDER BY i.indisprimary DESC, i.indnatts, x.relname LIMIT 1) k ON true
+WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
+  AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END)
+UNION ALL
+SELECT format('%s: index %I is DEFERRABLE', c.name, x.relname), NULL, false
+FROM tables c JOIN pg_catalog.pg_index i ON i.indrelid = c.oid JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid
+WHERE NOT i.indimmediate ORDER BY 1";
+
 /// Tables for which UPDATE and DELETE would fail on the publisher, or could not be applied, once they are
 /// published. A deferrable primary key is not a replica identity (relcache.c, `RelationGetIndexList`).
 ///
@@ -86,7 +131,7 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
 /// The second column is the statement that fixes the table, using its own key or an index that can be the identity,
 /// an index beside a deferrable key, the whole row, or else a new key. It is NULL if only a person can choose a key.
 /// The third column is whether the statement rewrites the table.
-pub const NO_REPLICA_IDENTITY: &str = "\
+const NO_REPLICA_IDENTITY: &str = "\
 WITH RECURSIVE tables AS (
   SELECT c.oid, n.nspname, c.relname, c.relreplident, coalesce(bool_or(i.indisprimary AND i.indimmediate), \
     false) AS is_primary,

@@ -19,7 +19,7 @@ use super::sql::{self, Session};
 const CONSUMERS: &str = "SELECT slot_name::text, database::text, plugin::text, to_jsonb(s) @> '{\"two_phase\": true}', \
       to_jsonb(s) @> '{\"failover\": true}', coalesce(a.pid, 0), confirmed_flush_lsn::text AS lsn, \
       CASE WHEN plugin = 'pgoutput' AND a.query LIKE 'START_REPLICATION%' THEN a.query ELSE '' END, \
-      ARRAY(SELECT o.pid FROM pg_stat_get_activity(NULL) o JOIN pg_roles r ON r.oid = o.usesysid \
+      ARRAY(SELECT o.pid FROM pg_stat_activity o JOIN pg_roles r ON r.oid = o.usesysid \
         WHERE o.datid = s.datoid AND o.backend_type = 'client backend' AND (r.rolreplication OR r.rolsuper) \
           AND o.application_name <> 'pgleap' AND CASE WHEN a.pid IS NULL \
           THEN o.application_name = slot_name::text \
@@ -111,6 +111,9 @@ WHERE subname !~ '^pgleap_' AND subconninfo IS NOT NULL
 
 /// The subscriptions of the session's database, with their passwords.
 pub async fn definitions(session: &Session) -> Result<Vec<SubscriptionDefinition>> {
+    if session.uses_pglogical() {
+        return Ok(Vec::new());
+    }
     let rows = session.fetch(DEFINITIONS, &[]).await.with_context(|| "could not read the subscriptions")?;
     let definition = |row: &Row| {
         Ok(SubscriptionDefinition {

@@ -61,7 +61,8 @@ pub async fn own_differences(session: &Session, subscription: &str) -> Result<BT
     let context = || "could not list tables";
     session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(context)?;
     let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(context)?;
-    let own: Vec<(String, String)> = rows.iter().map(|row| (row.get(1), row.get(2))).collect();
+    let mut own: Vec<(String, String)> = rows.iter().map(|row| (row.get(1), row.get(2))).collect();
+    own.retain(|(schema, _)| !(session.uses_pglogical() && schema == "pglogical"));
     let subscribed = subscribed(session, subscription).await?;
     session.batch_execute("COMMIT").await.with_context(context)?;
     Ok(differences(&own, &subscribed))

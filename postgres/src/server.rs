@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError};
@@ -70,7 +71,13 @@ impl<'a> LocalHost<'a> {
 
     /// The directory of the WAL. It may be a link to another file system.
     pub fn wal_dir(self) -> PathBuf {
-        self.data_dir().join("pg_wal")
+        LocalHost::wal_dir_in(self.data_dir())
+    }
+
+    /// As [`LocalHost::wal_dir`], for any data directory. PostgreSQL 9.6 has another name for it.
+    pub fn wal_dir_in(data_dir: &Path) -> PathBuf {
+        let [wal, xlog] = ["pg_wal", "pg_xlog"].map(|name| data_dir.join(name));
+        if wal.symlink_metadata().is_err() && xlog.symlink_metadata().is_ok() { xlog } else { wal }
     }
 
     pub(crate) fn socket_dir(self) -> &'a Path {
@@ -109,14 +116,9 @@ pub fn client_program(node: &Node, name: &str) -> Program {
 pub fn pg_dump(node: &Node, database: &str) -> Program {
     let options = "-c standard_conforming_strings=on -c role=none";
     let program = client_program(node, "pg_dump")
-        .args([
-            "--format=custom",
-            "--no-subscriptions",
-            "--quote-all-identifiers",
-            "-w",
-            "-U",
-            &node.superuser,
-        ])
+        .arg("--format=custom")
+        .args((!PgVersion(node.major).needs_pglogical()).then_some("--no-subscriptions"))
+        .args(["--quote-all-identifiers", "-w", "-U", &node.superuser])
         // As an argument, a name could be a connection string. The owner controls the database's settings.
         .env("PGDATABASE", database);
     match node.remote_login() {

@@ -21,6 +21,11 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The application name of the WAL senders that read a subscriber's idle slots.
 pub const READER: &str = "pgleap_local_writes";
 
+/// The output plugin of the node's slots from which the other cluster replicates.
+pub fn plugin(node: &pgleap_proto::node::Node) -> &'static str {
+    if node.pglogical { crate::pglogical::PLUGIN } else { "pgoutput" }
+}
+
 /// One row of `pg_replication_slots`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slot {

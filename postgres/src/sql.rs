@@ -8,6 +8,7 @@ use std::time::Duration;
 use pgleap_common::pg_version::PgVersion;
 
 use crate::Server;
+use crate::dialect::{Dialect, Sql};
 use crate::encoding::Charset;
 use crate::encoding::stream::Converting;
 use crate::socket::{self, Endpoint};
@@ -16,7 +17,7 @@ use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Connection, NoTls, Row, Socket, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -40,7 +41,7 @@ pub struct Session {
     client: Client,
     _closed: DropGuard,
     prepared: Mutex<HashMap<String, Statement>>,
-    version: PgVersion,
+    dialect: Dialect,
     /// The database's.
     encoding: String,
     /// `None`: the server converts to UTF-8.
@@ -81,7 +82,7 @@ impl Session {
             client,
             _closed: closed.drop_guard(),
             prepared: Mutex::default(),
-            version,
+            dialect: Dialect::new(version, false),
             encoding,
             charset: None,
             endpoint,
@@ -121,7 +122,7 @@ impl Session {
         let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
         self.batch_execute(&format!(
             "CREATE FUNCTION pg_temp.unchecked(bytea) RETURNS text STRICT LANGUAGE internal AS 'byteasend'; \
-             DO $$ BEGIN EXECUTE pg_temp.unchecked(decode('{hex}', 'hex')); END $$; DROP FUNCTION pg_temp.unchecked"
+             DO $$ BEGIN EXECUTE pg_temp.unchecked(decode('{hex}', 'hex')); END $$; DROP FUNCTION pg_temp.unchecked(bytea)"
         ))
         .await
     }
@@ -142,12 +143,22 @@ impl Session {
 
     /// The server's major version.
     pub fn version(&self) -> PgVersion {
-        self.version
+        self.dialect.version
+    }
+
+    /// Whether the server replicates through [pglogical](crate::pglogical).
+    pub fn uses_pglogical(&self) -> bool {
+        self.dialect.pglogical
+    }
+
+    /// For a node's session. See [`Node::pglogical`].
+    pub(crate) fn set_pglogical(&mut self, pglogical: bool) {
+        self.dialect = Dialect::new(self.version(), pglogical);
     }
 
     /// See [`PgVersion::sql`].
     pub fn expand(&self, template: &'static str) -> String {
-        self.version.sql(template)
+        self.version().sql(template)
     }
 
     /// Prepares a statement, once in this session.
@@ -156,7 +167,7 @@ impl Session {
         if let Some(statement) = known {
             return Ok(statement);
         }
-        let statement = self.client.prepare(sql).await?;
+        let statement = self.prepare(sql).await?;
         self.prepared
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -188,6 +199,30 @@ impl Session {
     ) -> std::result::Result<Row, tokio_postgres::Error> {
         self.client.query_one(&self.ready(sql).await?, parameters).await
     }
+}
+
+macro_rules! adapted {
+    ($($name:ident($sql:ty $(, $parameters:ident: $of:ty)?) -> $result:ty;)*) => {
+        /// The driver's methods, which first [adapt](Dialect::adapt) the statement.
+        impl Session {
+            $(
+                #[doc = concat!("See [`Client::", stringify!($name), "`].")]
+                pub async fn $name(&self, sql: &$sql $(, $parameters: $of)?) -> Result<$result, tokio_postgres::Error> {
+                    self.client.$name(&*sql.adapted(self.dialect) $(, $parameters)?).await
+                }
+            )*
+        }
+    };
+}
+
+adapted! {
+    batch_execute(str) -> ();
+    execute((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> u64;
+    prepare(str) -> Statement;
+    query((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Vec<Row>;
+    query_one((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Row;
+    query_opt((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Option<Row>;
+    query_typed(str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> Vec<Row>;
 }
 
 impl Deref for Session {

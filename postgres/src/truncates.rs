@@ -1,14 +1,10 @@
-//! Adds and removes the triggers that replicate `TRUNCATE` if the old cluster runs version 10 (`ddl/truncate.sql`).
+//! Adds and removes the triggers that replicate `TRUNCATE` if the old cluster runs version 10 (`ddl/truncate.sql`) or 9.6.
 //! Adding one locks its table against DDL and `VACUUM`, but not against reads or writes.
 
 use pgleap_system::error::{Result, WithContext};
 
 use crate::batches::in_batches;
-use crate::ddl;
 use crate::sql::{Session, ident};
-
-/// The first version of the installed SQL that has these triggers.
-const SINCE: i32 = 17;
 
 const LOCKED: &str =
     "ARRAY(SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation')";
@@ -17,9 +13,16 @@ fn unwatched(schema: &str) -> String {
     format!("SELECT unnest({}.unwatched(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r')))", ident(schema))
 }
 
+/// Earlier releases have installed no such functions.
+async fn is_installed(session: &Session, schema: &str) -> Result<bool> {
+    let row =
+        session.fetch_one("SELECT to_regproc($1 || '.watch_tables') IS NOT NULL", &[&ident(schema)]).await;
+    Ok(row.with_context(|| format!("could not look up schema \"{schema}\""))?.get(0))
+}
+
 /// One of the tables that lack their trigger.
 pub async fn missing(session: &Session, schema: &str) -> Result<Option<String>> {
-    if ddl::version(session, schema).await? < SINCE {
+    if !is_installed(session, schema).await? {
         return Ok(None);
     }
     let sql = format!("SELECT id::regclass::text FROM ({}) AS t(id) LIMIT 1", unwatched(schema));
@@ -44,7 +47,7 @@ pub async fn watch(session: &Session, schema: &str) -> Result<()> {
 
 /// Removes them.
 pub async fn unwatch(session: &Session, schema: &str) -> Result<()> {
-    if ddl::version(session, schema).await? < SINCE {
+    if !is_installed(session, schema).await? {
         return Ok(());
     }
     let schema = ident(schema);

@@ -5,6 +5,7 @@
 //! Every command that would rewrite the sequence reads that page first, and fails. So the sequence exchanges its
 //! files with a new one, as a table does in `CLUSTER`.
 
+use pgleap_common::pg_version::Feature;
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::error::SqlState;
 
@@ -18,7 +19,7 @@ const SEQUENCES: &str = "SELECT seqrelid, seqrelid::regclass::text FROM pg_seque
 pub async fn repair(session: &Session, database: &str) -> Result<Vec<String>> {
     let context = || format!("could not list the unlogged sequences in database \"{database}\"");
     let mut repaired = Vec::new();
-    if session.is_remote() {
+    if session.is_remote() || !session.version().has(Feature::SequenceCatalog) {
         return Ok(repaired);
     }
     for row in session.query(SEQUENCES, &[]).await.with_context(context)? {

@@ -165,6 +165,9 @@ pub async fn inspect(node: &Node, session: &Session, consumers: &mut [Consumer])
 }
 
 async fn may_drain(node: &Node, session: &Session, consumer: &Consumer) -> Result<bool> {
+    if node.pglogical {
+        return Ok(false);
+    }
     if !consumer.sessions.is_empty() || !PgVersion(node.major).has(Feature::SlotCopies) {
         return Ok(true);
     }

@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::conninfo;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::program::Program;
 use serde::de::DeserializeOwned;
+
+use crate::dialect::Dialect;
 
 const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
 /// These end a connection to a lost host within a minute.
@@ -40,7 +43,13 @@ pub async fn identify_in(node: &Node, upstream: &Conninfo, database: &str) -> Re
 }
 
 async fn identify_by(node: &Node, upstream: &Conninfo, kind: Kind<'_>) -> Result<Identity> {
-    let psql = psql(node, upstream, kind, &["IDENTIFY_SYSTEM", "SHOW server_version_num"])?;
+    // A WAL sender of 9.6 has no SHOW, and psql 9.6 has no such variable. A standby has its upstream's major version.
+    let version = match (PgVersion(node.major).needs_pglogical(), kind) {
+        (true, Kind::Physical) => r"\echo 90600",
+        (false, _) if node.pglogical => r"\echo :SERVER_VERSION_NUM",
+        _ => "SHOW server_version_num",
+    };
+    let psql = psql(node, upstream, kind, &["IDENTIFY_SYSTEM", version])?;
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
     parse_identity(&printed.stdout).ok_or_else(|| {
         StepError::new(
@@ -72,6 +81,22 @@ fn parse_identity(text: &str) -> Option<Identity> {
 
 /// Runs one query that returns a single JSON value in one row, in one database of another server.
 pub async fn query<T: DeserializeOwned>(
+    node: &Node,
+    upstream: &Conninfo,
+    database: &str,
+    sql: &str,
+) -> Result<T> {
+    let mut sql = sql.to_owned();
+    if node.pglogical {
+        // The server may belong to either cluster.
+        let major = "SELECT current_setting('server_version_num')::int / 10000";
+        let version = PgVersion(query_unchanged(node, upstream, database, major).await?);
+        sql = Dialect::new(version, true).adapt(&sql).into_owned();
+    }
+    query_unchanged(node, upstream, database, &sql).await
+}
+
+async fn query_unchanged<T: DeserializeOwned>(
     node: &Node,
     upstream: &Conninfo,
     database: &str,
@@ -156,6 +181,19 @@ pub enum Kind<'a> {
     Client(&'a str),
 }
 
+/// The node and the login with which a program or the server of this node connects to another server. libpq 9.6 takes
+/// the password file only from its environment, and has no `target_session_attrs`.
+pub fn for_libpq(node: &Node, login: &Conninfo) -> (Node, Conninfo) {
+    let (mut node, mut login) = (node.clone(), login.clone());
+    if PgVersion(node.major).needs_pglogical() {
+        login.target_session_attrs.clear();
+        if !login.passfile.is_empty() {
+            node.environment.insert("PGPASSFILE".to_owned(), std::mem::take(&mut login.passfile));
+        }
+    }
+    (node, login)
+}
+
 /// Runs the commands up to the first error, and prints their rows.
 pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRef<str>]) -> Result<Program> {
     let (database, replication) = match kind {
@@ -163,8 +201,9 @@ pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRe
         Kind::Logical(database) => (Some(database), "replication=database"),
         Kind::Sql(database) | Kind::Client(database) => (Some(database), ""),
     };
-    let target = format!("{} {TIMEOUTS} {replication}", conninfo(login, database, "pgleap"));
-    let psql = crate::client_program(node, "psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
+    let (node, login) = for_libpq(node, login);
+    let target = format!("{} {TIMEOUTS} {replication}", conninfo(&login, database, "pgleap"));
+    let psql = crate::client_program(&node, "psql").args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", &target]);
     let psql = psql.args(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
     Ok(match kind {
         Kind::Physical | Kind::Client(_) => psql,
@@ -210,6 +249,16 @@ pub fn place(upstream: &Conninfo) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn libpq_9_6_gets_the_password_file_from_its_environment() {
+        let login = Conninfo { passfile: "/p".into(), ..Conninfo::default() };
+        for (major, variable, parameter) in [(9, Some("/p"), ""), (10, None, "/p")] {
+            let (node, login) = for_libpq(&Node { major, ..Node::default() }, &login);
+            assert_eq!(node.environment.get("PGPASSFILE").map(String::as_str), variable);
+            assert_eq!(login.passfile, parameter);
+        }
+    }
 
     #[test]
     fn copy_text_is_unescaped_and_a_truncated_row_is_left_out() {

@@ -11,7 +11,11 @@ impl Node {
 
     /// Whether no grant can give the node one of these. `check` probes the other capabilities.
     pub fn lacks(&self, needs: &[Capability]) -> bool {
-        self.is_remote() && needs.iter().any(|need| matches!(need, Capability::Host | Capability::Superuser))
+        needs.iter().any(|need| match need {
+            Capability::Host | Capability::Superuser => self.is_remote(),
+            Capability::Publications | Capability::Subscriptions => self.pglogical,
+            _ => false,
+        })
     }
 
     /// How the agent connects to a remote node. The server's certificate is always verified.

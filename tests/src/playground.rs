@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pgleap_common::pg_version::PgVersion;
 
 use crate::harness::network::remove_namespaces;
 use crate::harness::postgres::{APP, PASSWORD, Server};
@@ -32,8 +33,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 )]
 pub struct Args {
     /// Major version of the old cluster
-    #[arg(long, default_value_t = 15, value_name = "MAJOR")]
-    pub old: u32,
+    #[arg(long, default_value = "15", value_name = "MAJOR", value_parser = major)]
+    pub old: PgVersion,
     /// Major version of the new cluster
     #[arg(long, default_value_t = 18, value_name = "MAJOR")]
     pub new: u32,
@@ -66,6 +67,11 @@ pub struct Args {
     pub directory: PathBuf,
 }
 
+fn major(text: &str) -> Result<PgVersion, String> {
+    let version = PgVersion::parse(text).filter(|version| version.to_string() == text);
+    version.ok_or_else(|| "expected a major version, such as 15 or 9.6".to_owned())
+}
+
 fn setting(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
@@ -78,7 +84,7 @@ fn setting(text: &str) -> Result<(String, String), String> {
 impl Args {
     /// Validates the options before anything is created.
     pub fn check(&self) -> Result<()> {
-        ensure!(self.new >= self.old, "--new {} is older than --old {}", self.new, self.old);
+        ensure!(self.new >= self.old.0, "--new {} is older than --old {}", self.new, self.old);
         ensure!(
             self.rate.is_finite() && self.rate >= 0.0,
             "invalid value {} for --rate: expected a number that is not negative",
@@ -313,7 +319,8 @@ mod tests {
         );
         assert!(parse("--no-traffic").unwrap().options().fleet.traffic.is_none());
         assert!(parse("--old 18 --new 15").unwrap().check().is_err());
-        for wrong in ["--set work_mem", "--set a;b=c", "--coordinators 0", "--rate many"] {
+        assert_eq!(parse("--old 9.6").unwrap().options().fleet.old.version, "9.6");
+        for wrong in ["--old 9.5", "--set work_mem", "--set a;b=c", "--coordinators 0", "--rate many"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

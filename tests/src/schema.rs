@@ -36,7 +36,12 @@ pub async fn make(primary: &Server, tablespace: Option<&str>, rows: u32) -> Resu
         let has: bool = client.query_one(HAS_CONTRIB, &[]).await?.get(0);
         client.batch_execute(if has { EXTENSIONS } else { WITHOUT_EXTENSIONS }).await?;
         let apart = if has { "room WITH =, during WITH &&" } else { "during WITH &&" };
-        create_tables(&client, &TABLES.replace("SPACE", &space).replace("APART", apart)).await?;
+        let mut tables = TABLES.replace("SPACE", &space).replace("APART", apart);
+        if client.query_one(IS_BEFORE_10, &[]).await?.get::<_, bool>(0) {
+            tables = BEFORE_10.iter().fold(tables, |sql, (newer, older)| sql.replace(newer, older));
+            tables += "ALTER SEQUENCE customers_id_seq RESTART 100 INCREMENT 5";
+        }
+        create_tables(&client, &tables).await?;
         client.batch_execute(&FILL.replace("ROWS", &rows.to_string())).await?;
         client.batch_execute(AROUND).await?;
         ledger::create(&client, tablespace).await?;
@@ -66,6 +71,15 @@ const WITHOUT_EXTENSIONS: &str = "
     CREATE DOMAIN public.citext AS text;
     CREATE FUNCTION public.gen_random_bytes(int) RETURNS bytea LANGUAGE sql AS
         $$SELECT substring(decode(string_agg(md5(random()::text), ''), 'hex') FOR $1) FROM generate_series(0, $1 / 16)$$;";
+
+const IS_BEFORE_10: &str = "SELECT current_setting('server_version_num')::int < 100000";
+
+/// What 9.6 lacks in [`TABLES`], and what replaces it.
+const BEFORE_10: [(&str, &str); 3] = [
+    ("int GENERATED ALWAYS AS IDENTITY (START 100 INCREMENT 5)", "serial"),
+    ("CREATE STATISTICS", "-- CREATE STATISTICS"),
+    (" AS smallint", ""),
+];
 
 const TABLES: &str = r#"
     SET ROLE app;

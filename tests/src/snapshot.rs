@@ -91,7 +91,7 @@ impl Snapshot {
         let client = server.connect("postgres").await?;
         for (name, sql) in CLUSTER {
             let sql = if server.is_managed() { &sql.replace("datacl", GRANTED) } else { sql };
-            sections.insert(name.to_owned(), rows(&client, sql).await?);
+            sections.insert(name.to_owned(), rows(&client, &server.adapt(sql)).await?);
         }
         for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
             let path = server.data_dir.join(name);
@@ -105,7 +105,7 @@ impl Snapshot {
         for database in rows(&client, sql).await?.lines() {
             let client = server.connect(database).await?;
             for (name, sql) in DATABASE {
-                sections.insert(format!("{name} of {database}"), rows(&client, sql).await?);
+                sections.insert(format!("{name} of {database}"), rows(&client, &server.adapt(sql)).await?);
             }
         }
         Ok(Snapshot { sections })

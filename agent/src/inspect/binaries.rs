@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_host::pg;
 use pgleap_proto::agent::{BinariesFacts, ExtensionVersions};
 use pgleap_proto::node::Node;
@@ -28,7 +29,9 @@ const NEEDED: [&str; 14] = [
 ];
 
 pub(super) async fn facts(node: &Node) -> BinariesFacts {
-    let missing = NEEDED.iter().filter(|name| {
+    // Nothing uses the programs that have other names in version 9.6.
+    let is_renamed = |name: &str| PgVersion(node.major).needs_pglogical() && name.contains("wal");
+    let missing = NEEDED.iter().filter(|name| !is_renamed(name)).filter(|name| {
         let path = Path::new(&node.bin_dir).join(name);
         !path.is_file() || eaccess(&path, AccessFlags::X_OK).is_err()
     });
@@ -72,7 +75,9 @@ fn version_num(version: &str) -> u32 {
     let (major, minor) = number.split_once('.').unwrap_or((number, "0"));
     // "19beta1", "19devel"
     let major: String = major.chars().take_while(char::is_ascii_digit).collect();
-    major.parse::<u32>().map_or(0, |major| major * 10_000 + minor.parse::<u32>().unwrap_or(0))
+    // Before version 10, there are three parts.
+    let minor = minor.split('.').fold(0, |sum: u32, part| sum * 100 + part.parse::<u32>().unwrap_or(0));
+    major.parse::<u32>().map_or(0, |major| major * 10_000 + minor)
 }
 
 /// The major version in the name of the ICU library that a program needs: `libicui18n.so.72`. This works
@@ -175,6 +180,7 @@ mod tests {
     fn reads_versions() {
         assert_eq!(version_num("15.18 (Debian 15.18-0+deb12u1)"), 150_018);
         assert_eq!(version_num("18.6"), 180_006);
+        assert_eq!(version_num("9.6.24"), 90_624);
         assert_eq!(version_num("19beta1"), 190_000);
         assert_eq!(version_num("garbage"), 0);
     }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nix::unistd::{AccessFlags, eaccess};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_host::balancer;
 use pgleap_host::fence;
 use pgleap_host::pg::{control, hba};
@@ -164,7 +165,9 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     let mut places = vec![node.data_dir.clone(), node.bin_dir.clone(), node.socket_dir.clone()];
     places.extend(node.tablespaces.iter().map(|space| space.to.clone()));
     places.extend((!node.wal_dir.is_empty()).then(|| node.wal_dir.clone()));
-    let pg_wal = query.measure_writes.then(|| format!("{}/pg_wal", node.data_dir));
+    // The disk may hang, so the name is not looked up.
+    let wal_name = if PgVersion(node.major).needs_pglogical() { "pg_xlog" } else { "pg_wal" };
+    let pg_wal = query.measure_writes.then(|| format!("{}/{wal_name}", node.data_dir));
     places.extend(pg_wal.clone());
     if let Some(hanging) = mounts::hanging(places).await {
         let data_dir =
@@ -186,7 +189,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
         wal_dir: (!node.wal_dir.is_empty()).then(|| directory::wal_facts(config, &node.wal_dir)),
         pg_wal: pg_wal.map(|path| directory::facts(config, &path)),
         linked_wal: Path::new(&node.data_dir)
-            .join("pg_wal")
+            .join(wal_name)
             .read_link()
             .unwrap_or_default()
             .display()

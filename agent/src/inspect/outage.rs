@@ -6,6 +6,7 @@ use nix::sys::statvfs::statvfs;
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_host::pg::marker;
 use pgleap_host::pg::server_log::{ServerLog, complaint};
+use pgleap_postgres::LocalHost;
 use pgleap_proto::agent::Outage;
 use pgleap_proto::node::Node;
 use pgleap_system::config::AgentConfig;
@@ -31,7 +32,7 @@ pub(super) async fn find(config: &AgentConfig, node: &Node) -> Option<Outage> {
     let is_full = |place: &PathBuf| {
         statvfs(place).is_ok_and(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()) < least)
     };
-    let full = [data_dir.to_owned(), data_dir.join("pg_wal")].into_iter().find(is_full);
+    let full = [data_dir.to_owned(), LocalHost::wal_dir_in(data_dir)].into_iter().find(is_full);
     let (condition, hint) = match (stopped, full) {
         (false, None) => return None,
         (true, None) => {

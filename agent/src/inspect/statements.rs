@@ -149,7 +149,7 @@ async fn query(statistics: &Statistics, end: &str) -> Result<Vec<PlannedStatemen
     let sql = format!(
         "SELECT d.datname::text, r.rolname::text, s.query, s.calls::float8, mean_ms \
          FROM {}.pg_stat_statements s JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.userid, \
-           float8(coalesce(to_jsonb(s) -> 'mean_exec_time', to_jsonb(s) -> 'mean_time')) AS mean_ms \
+           float8(coalesce(to_jsonb(s) ->> 'mean_exec_time', to_jsonb(s) ->> 'mean_time')) AS mean_ms \
          WHERE s.query ~* {} AND d.datallowconn AND NOT {} {end}",
         ident(&statistics.schema),
         literal(PLANNED),

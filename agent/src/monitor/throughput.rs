@@ -63,7 +63,9 @@ impl Tasks {
                     params: params.clone(),
                 };
                 let (scope, guard) = host.child(operation, node, None);
-                throughput::start(&scope, replication, sender);
+                if !params.node.as_ref().is_some_and(|node| node.pglogical) {
+                    throughput::start(&scope, replication, sender);
+                }
                 Task { params, rates, _guard: guard }
             });
         }

@@ -86,7 +86,7 @@ pub fn excluded(seed: &str, data: &str, wal_elsewhere: bool) -> Vec<String> {
     let auto_conf = |path: &String| !path.ends_with("/postgresql.auto.conf");
     let mut paths: Vec<String> = own(seed).into_iter().collect();
     paths.extend(own(data).into_iter().filter(auto_conf));
-    paths.push(format!("{seed}/pg_wal"));
+    paths.extend(["pg_wal", "pg_xlog"].map(|name| format!("{seed}/{name}")));
     paths.extend([seed, data].map(|directory| format!("{directory}/pg_tblspc/*")));
     if wal_elsewhere {
         paths.push(format!("{data}/pg_wal"));

@@ -71,7 +71,12 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
         watch.lap("confirmed");
         own_subscriptions::disable(view, &target.sessions).await?;
         // A worker that could still commit is a reason to abort, so it is waited for before the decision.
-        let which = if request.workers_may_linger { Workers::InTransaction } else { Workers::All };
+        // One of pglogical does not notice that its subscription is disabled.
+        let which = if request.workers_may_linger && !view.node().pglogical {
+            Workers::InTransaction
+        } else {
+            Workers::All
+        };
         workers::end(view, session, which, limit).await?;
         workers::last_commit(session).await
     };

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::future::{try_join, try_join_all};
 use pgleap_common::units::count;
 use pgleap_host::fence;
-use pgleap_postgres::sql::ident;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SealReply, SealRequest};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -74,7 +73,7 @@ fn check_time(source: &Source, deadline: Instant) -> Result<()> {
 /// Counts the pgoutput messages Insert, Update, Delete and Truncate. Others (Begin, Commit, Relation,
 /// Message) change no rows.
 const REMAINING_CHANGES: &str = "SELECT count(*) FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, \
-    'proto_version', '1', 'publication_names', $2::text) WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D', 'T')";
+    VARIADIC $2::text[]) WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D', 'T')";
 
 /// Checks that the slots are confirmed up to the last write, and hold no more changes of rows.
 async fn check_slots_drained(source: &Source, lsn: Lsn, limit: Wait) -> Result<()> {
@@ -113,8 +112,8 @@ async fn check_slots_drained(source: &Source, lsn: Lsn, limit: Wait) -> Result<(
 }
 
 async fn check_slot_empty(source: &Source, database: &Database, name: String) -> Result<()> {
-    let row =
-        database.session.fetch_one(REMAINING_CHANGES, &[&name, &ident(source.view.publication())]).await;
+    let options = super::local_writes::options_for(&source.view, true);
+    let row = database.session.fetch_one(REMAINING_CHANGES, &[&name, &options]).await;
     let changes: i64 =
         row.with_context(|| format!("could not read the changes in replication slot \"{name}\""))?.get(0);
     if changes == 0 {

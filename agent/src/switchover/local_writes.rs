@@ -60,11 +60,11 @@ macro_rules! with_changes {
 }
 pub(super) use with_changes;
 
-/// Counts changes by table. Insert, Update and Delete begin with the table's oid. Truncate has its first oid after a count
+/// Counts changes by table. Insert, Update and Delete have the table's oid at offset `$7`. Truncate has its first oid after a count
 /// and a byte. The numbers are the codes of the messages' letters.
 const COUNT: &str = concat!(
     with_changes!(
-        "lsn, ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE 2 END FOR 4), \
+        "lsn, ('x' || encode(substring(data FROM CASE get_byte(data, 0) WHEN 84 THEN 7 ELSE $7::int END FOR 4), \
            'hex'))::bit(32)::bigint AS relation",
         "73, 85, 68, 84"
     ),
@@ -78,8 +78,15 @@ const COUNT: &str = concat!(
      GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $5"
 );
 
-/// Options that make pgoutput send what this cluster publishes.
+/// Options that make the output plugin send what this cluster publishes. Changes with an origin may be left out.
 pub(super) fn options(view: &View) -> Vec<String> {
+    options_for(view, false)
+}
+
+pub(super) fn options_for(view: &View, with_origins: bool) -> Vec<String> {
+    if view.node().pglogical {
+        return pgleap_postgres::pglogical::options(view.publication(), with_origins);
+    }
     ["proto_version", "1", "publication_names", &ident(view.publication())].map(str::to_owned).into()
 }
 
@@ -89,10 +96,14 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     let position = upto.to_string();
     let (session, schema, options) = (&database.session, &view.cluster.tag, options(view));
     let context = || format!("could not check replication slot \"{slot}\" for local writes");
+    let offset: i32 = if view.node().pglogical { 3 } else { 2 };
     let count_without = async |replaced: &str| {
         let _held = pgleap_host::fence::hold_idle_slot(view.node(), slot).await;
         session
-            .fetch(&session.expand(COUNT), &[&slot, &position, &options, schema, &MAX_TABLES, &replaced])
+            .fetch(
+                &session.expand(COUNT),
+                &[&slot, &position, &options, schema, &MAX_TABLES, &replaced, &offset],
+            )
             .await
             .with_context(context)
     };
@@ -147,7 +158,7 @@ pub(crate) async fn unmonitored_writes(view: &View, facts: &SideDatabase) -> Res
 pub(super) async fn warm_up(view: &View, database: &Database) -> Result<()> {
     let planned = database
         .session
-        .fetch(&database.session.expand(COUNT), &[&"", &"0/0", &options(view), &"", &0_i64, &"[]"])
+        .fetch(&database.session.expand(COUNT), &[&"", &"0/0", &options(view), &"", &0_i64, &"[]", &2_i32])
         .await;
     planned.map(drop).with_context(|| "could not prepare statements")
 }

@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_postgres::catalog_writes;
 use pgleap_postgres::ddl;
-use pgleap_postgres::sql::{Session, ident, literal};
+use pgleap_postgres::sql::{Session, literal};
 use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::SlotAt;
@@ -64,7 +64,7 @@ pub(super) async fn find_all(view: &View, sessions: &Sessions) -> Result<Vec<Sub
 /// [workers](super::workers) stay until something wakes them.
 pub(super) async fn disable(view: &View, sessions: &Sessions) -> Result<()> {
     let (name, session) = (view.subscription(), sessions.any()?);
-    if session.is_remote() || !session.version().has(Feature::NullableSlotName) {
+    if session.is_remote() || session.uses_pglogical() || !session.version().has(Feature::NullableSlotName) {
         return try_join_all(
             sessions.0.iter().map(|database| subscriptions::detach(&database.session, name)),
         )
@@ -94,7 +94,7 @@ pub(super) async fn mute_triggers(view: &View, databases: &[&Database], is_muted
 
 /// Runs the statement of [`disable`] for no subscription.
 pub(super) async fn warm_up(session: &Session) -> Result<()> {
-    if session.is_remote() {
+    if session.is_remote() || session.uses_pglogical() {
         return Ok(());
     }
     session
@@ -179,7 +179,7 @@ async fn set_to(view: &View, database: &Database, position: Lsn) -> Result<bool>
         let statements = format!(
             "BEGIN; SELECT pg_replication_origin_advance({}, {}::pg_lsn); \
              SELECT pg_logical_emit_message(true, 'pgleap', 'origin'); COMMIT",
-            literal(&found.origin_name()),
+            found.origin_name(&database.session),
             literal(&position.to_string())
         );
         if let Err(error) = database.session.batch_execute(&statements).await {
@@ -201,7 +201,7 @@ async fn name_slot(view: &View, database: &Database) -> Result<()> {
     let name = view.subscription();
     subscriptions::fold(&database.session, name).await?;
     let slot = view.upstream_slot(&database.facts);
-    let sql = format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), literal(slot).trim_start());
+    let sql = subscriptions::set_slot(&database.session, name, Some(slot));
     let named = database.session.batch_execute(&sql).await;
     named.with_context(|| {
         format!(
@@ -228,7 +228,8 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
 /// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
     mute_triggers(view, databases, true).await?;
-    if !view.node().is_remote() && !PgVersion(view.node().major).has(Feature::PerSubscriptionRetry) {
+    let node = view.node();
+    if !node.is_remote() && !node.pglogical && !PgVersion(node.major).has(Feature::PerSubscriptionRetry) {
         return enable_in_one_transaction(view, databases).await;
     }
     let all = async |sql: &str| {
@@ -244,7 +245,10 @@ async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
         });
         try_join_all(each).await.map(drop)
     };
-    let prepared = all(&format!("BEGIN; ALTER SUBSCRIPTION {} ENABLE", ident(view.subscription()))).await;
+    let Some(first) = databases.first() else { return Ok(()) };
+    let prepared =
+        all(&format!("BEGIN; {}", subscriptions::set_enabled(&first.session, view.subscription(), true)))
+            .await;
     if prepared.is_err() {
         // Leaves the sessions usable: the caller may need them again.
         let _ = all("ROLLBACK").await;

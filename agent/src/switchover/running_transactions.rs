@@ -33,6 +33,9 @@ pub(super) async fn note_before(node: &Node, session: &Session) -> Result<()> {
     if is_cheap(node) {
         return note(node, session).await;
     }
+    if !session.version().has(Feature::TemporarySlots) {
+        return Ok(());
+    }
     // Sends each statement separately: `statement_timeout` counts from the first statement of a message.
     let context = || "could not log the running transactions";
     session

@@ -1,6 +1,7 @@
 //! Reads the definitions and exact positions of a database's sequences, and sets the positions in the other
 //! cluster. Logical replication does not replicate sequences.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -57,10 +58,10 @@ async fn list(database: &Database, cluster: &Cluster) -> Result<Vec<(u32, Sequen
              WHERE (refclassid, refobjid) = (c.tableoid, c.oid) AND t.relowner <> c.relowner)) \
          ORDER BY c.oid"
     );
-    let rows = database.session.query(sql, &[&cluster.tag, &cluster.has_remote()]).await;
-    let rows = rows.with_context(|| {
-        format!("could not list the sequences in database \"{}\"", database.facts.database)
-    })?;
+    let context = || format!("could not list the sequences in database \"{}\"", database.facts.database);
+    let rows =
+        database.session.query(&*with_catalog(database, sql), &[&cluster.tag, &cluster.has_remote()]).await;
+    let rows = rows.with_context(context)?;
     let read = |row: &tokio_postgres::Row| {
         let sequence = SequenceState {
             database: database.facts.database.clone(),
@@ -76,18 +77,58 @@ async fn list(database: &Database, cluster: &Cluster) -> Result<Vec<(u32, Sequen
         };
         (row.get(0), sequence)
     };
-    Ok(rows.iter().map(read).collect())
+    let mut sequences: Vec<(u32, SequenceState)> = rows.iter().map(read).collect();
+    if !has_catalog(database) {
+        read_options(database, &mut sequences).await.with_context(context)?;
+    }
+    Ok(sequences)
+}
+
+fn has_catalog(database: &Database) -> bool {
+    database.session.version().has(Feature::SequenceCatalog)
+}
+
+/// Stands for `pg_sequence` on a server without it, until [`read_options`] has the values. Its `xmin` does not show
+/// `ALTER SEQUENCE`, but such an operation refuses DDL.
+const WITHOUT_OPTIONS: &str = "(SELECT xmin, oid AS seqrelid, 0::int8 AS seqincrement, 0::int8 AS seqmin, \
+      0::int8 AS seqmax, 0::int8 AS seqstart, false AS seqcycle, 0::int8 AS seqcache \
+    FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't') s";
+
+/// Adapts a statement that reads `pg_sequence s`.
+fn with_catalog(database: &Database, sql: &'static str) -> Cow<'static, str> {
+    if has_catalog(database) { sql.into() } else { sql.replace("pg_sequence s", WITHOUT_OPTIONS).into() }
+}
+
+/// Before PostgreSQL 10, the options are columns of each sequence.
+async fn read_options(database: &Database, sequences: &mut [(u32, SequenceState)]) -> Result<(), Error> {
+    for batch in sequences.chunks_mut(BATCH_SIZE) {
+        let mut each = Vec::new();
+        for (at, (_, sequence)) in batch.iter().enumerate() {
+            let (schema, name) = (ident(&sequence.schema), ident(&sequence.name));
+            each.push(format!(
+                "SELECT {at}, increment_by, min_value, max_value, start_value, is_cycled, cache_value \
+                 FROM {schema}.{name}"
+            ));
+        }
+        let sql = each.join(" UNION ALL ") + " ORDER BY 1";
+        let rows = database.session.query(&sql, &[]).await?;
+        for ((_, sequence), row) in batch.iter_mut().zip(&rows) {
+            (sequence.increment, sequence.minimum, sequence.maximum) = (row.get(1), row.get(2), row.get(3));
+            (sequence.start, sequence.cycle, sequence.cache) = (row.get(4), row.get(5), row.get(6));
+        }
+    }
+    Ok(())
 }
 
 /// Differs after every change of a table, sequence or schema, and costs a fraction of reading them. It also
 /// differs after some other changes (TRUNCATE, VACUUM FREEZE).
 const VERSIONS: &str = "SELECT (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_class \
       WHERE relkind IN ('r', 'p', 'S') AND relpersistence <> 't') || ' ' || \
-    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_sequence) || ' ' || \
+    (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_sequence s) || ' ' || \
     (SELECT concat_ws(' ', count(*), sum(xmin::text::bigint)) FROM pg_namespace)";
 
 async fn versions(database: &Database) -> Result<String> {
-    let row = database.session.fetch_one(VERSIONS, &[]).await;
+    let row = database.session.fetch_one(&with_catalog(database, VERSIONS), &[]).await;
     Ok(row
         .with_context(|| format!("could not check for DDL in database \"{}\"", database.facts.database))?
         .get(0))
@@ -112,6 +153,8 @@ const BY_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, s.last_value, s.is_called 
 /// restarted.
 const BY_OLDER_FUNCTION: &str = "SELECT $2::int8 + k.n - 1, pg_sequence_last_value(k.oid::regclass), true \
     FROM unnest($1::oid[]) WITH ORDINALITY AS k(oid, n)";
+/// Before PostgreSQL 10, there is no function, so all sequences are read by name.
+const BY_NO_FUNCTION: &str = "SELECT $2::int8, NULL::int8, true FROM unnest($1::oid[]) WHERE false";
 
 impl Reader {
     /// Lists the sequences and prepares the statements.
@@ -126,8 +169,10 @@ impl Reader {
             || format!("could not prepare to read the sequences in database \"{}\"", database.facts.database);
         let function = if PgVersion(view.node().major).has(Feature::SequenceData) {
             BY_FUNCTION
-        } else {
+        } else if has_catalog(database) {
             BY_OLDER_FUNCTION
+        } else {
+            BY_NO_FUNCTION
         };
         let function = database.session.prepare(function).await.with_context(context)?;
         let mut reader = Reader { sequences, function, by_name: Vec::new(), versions, positions: Vec::new() };
@@ -397,7 +442,8 @@ impl Writer {
         let (session, context) = (&database.session, || "could not prepare statements");
         versions(database).await?;
         let open = "SELECT count(pg_sequence_last_value(oid::regclass)) FROM unnest($1::oid[]) AS oid";
-        for batch in self.ahead.chunks(BATCH_SIZE) {
+        let ahead = if has_catalog(database) { self.ahead.as_slice() } else { &[] };
+        for batch in ahead.chunks(BATCH_SIZE) {
             session.fetch(open, &[&batch]).await.with_context(context)?;
         }
         let (oids, values, called): (&[u32], &[i64], &[bool]) = (&[], &[], &[]);

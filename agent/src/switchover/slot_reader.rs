@@ -155,7 +155,7 @@ impl IdleSlot {
         self.bypass.take_if(|bypass| !may_bypass || slot.restart >= bypass.until);
         let is_busy = position.since(slot.restart) > START_BYTES
             || self.reader.as_ref().is_some_and(|it| position.since(*it.limit.borrow()) > CONTINUE_BYTES);
-        if !is_busy || self.blocked.is_some() || self.bypass.is_some() {
+        if !is_busy || view.node().pglogical || self.blocked.is_some() || self.bypass.is_some() {
             return self.stop(view, database).await;
         }
         // After the position was read, so that this finds every origin that has written before it.

@@ -53,7 +53,7 @@ fn check(view: &View, database: &Database, found: Option<Slot>) -> Result<Slot> 
     };
     let slot = found.ok_or_else(|| unusable("does not exist".to_owned()))?;
     if !slot.logical
-        || slot.plugin != "pgoutput"
+        || slot.plugin != slots::plugin(view.node())
         || slot.temporary
         || slot.database != database.facts.database
     {

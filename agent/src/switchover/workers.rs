@@ -116,7 +116,7 @@ pub(super) async fn warm_up(session: &Session) -> Result<()> {
 /// that opens the node wakes them all, just when clients log in. This only saves time, so it stops at the
 /// first obstacle. The server terminates a session that holds the lock for too long.
 pub(super) async fn defer_exit(session: &Session) {
-    if session.is_remote() {
+    if session.is_remote() || session.uses_pglogical() {
         return;
     }
     let lock = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = '500ms'; LOCK pg_subscription NOWAIT";
@@ -127,7 +127,7 @@ pub(super) async fn defer_exit(session: &Session) {
 
 /// Ends the transaction of [`defer_exit`].
 pub(super) async fn allow_exit(session: &Session) {
-    if session.is_remote() {
+    if session.is_remote() || session.uses_pglogical() {
         return;
     }
     // A session that has ended holds nothing.

@@ -6,12 +6,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::Role;
 use pgleap_coordinator::pki;
 use pgleap_core::fleet::{self, ClusterSpec};
 use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
 use pgleap_host::upgrade::config_file::debian_name;
 use pgleap_host::upgrade::one_server::unit_of;
+use pgleap_postgres::LocalHost;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
 use pgleap_system::durable;
@@ -120,7 +122,8 @@ impl Installation {
             cluster["new"]["node"][0]["port"] = i64::from(port).into();
         }
         // The old directory may be a mount point, whose parent belongs to root.
-        let linked = server.data_dir.join("pg_wal").read_link().ok().filter(|path| path.is_absolute());
+        let linked =
+            LocalHost::wal_dir_in(&server.data_dir).read_link().ok().filter(|path| path.is_absolute());
         let beside = linked.map(|path| new.directory(&path.to_string_lossy(), old)).filter(|path| {
             Path::new(path)
                 .ancestors()
@@ -146,7 +149,9 @@ impl Installation {
     /// Lets the agent start each server in the distribution's unit, without any other privilege. Returns `start_triggers`.
     fn write_triggers(&self, server: &Server, cluster: &ClusterSpec) -> Result<BTreeMap<String, PathBuf>> {
         let (old, new) = (cluster.old_node(&cluster.old.nodes[0]), cluster.new_node(&cluster.new.nodes[0]));
-        let debian = |node: &Node| Some(format!("postgresql@{}-{}.service", node.major, debian_name(node)?));
+        let debian = |node: &Node| {
+            Some(format!("postgresql@{}-{}.service", PgVersion(node.major), debian_name(node)?))
+        };
         let running = || Some(unit_of(server.pid)?.file_name()?.to_str()?.to_owned());
         let red_hat = || {
             (new.data_dir == format!("/var/lib/pgsql/{}/data", new.major))
@@ -201,8 +206,10 @@ impl Installation {
         let paths = [&old.data_dir, &new.data_dir, &new.wal_dir, &old.config_file, &new.config_file]
             .into_iter()
             .chain(tablespaces);
-        let linked_wal =
-            Path::new(&old.data_dir).join("pg_wal").read_link().ok().filter(|path| path.is_absolute());
+        let linked_wal = LocalHost::wal_dir_in(Path::new(&old.data_dir))
+            .read_link()
+            .ok()
+            .filter(|path| path.is_absolute());
         let roots: BTreeSet<String> = paths
             .filter_map(|path| {
                 Some(

@@ -311,7 +311,7 @@ impl Installation {
         let mut installation = Installation::new(setup)?;
         let server = setup.server()?;
         let imported = import_postgres::query_with(&mut server.psql(&setup.superuser)).await?;
-        let physical = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL";
+        let physical = "SELECT 1 FROM pg_stat_get_activity(NULL) JOIN pg_stat_replication USING (pid) WHERE datid IS NULL";
         let has_standbys = !server.run(&setup.superuser, physical).await?.is_empty();
         if has_standbys {
             out.notice("note: the server's standbys are not upgraded; see docs/hosts.md for clusters");
@@ -342,13 +342,17 @@ impl Installation {
         } else {
             "SUPERUSER"
         };
-        let secret = literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
+        let secret = literal(&if PgVersion(cluster.old.version).has(Feature::Scram) {
+            postgres_protocol::password::scram_sha_256(password.as_bytes())
+        } else {
+            postgres_protocol::password::md5(password.as_bytes(), ROLE)
+        });
         server.run(&setup.superuser, &format!("CREATE ROLE {ROLE} LOGIN REPLICATION PASSWORD {secret} {reads}; COMMENT ON ROLE {ROLE} IS {}", literal(&installation.role_comment))).await?;
         installation.complete(toml).await?;
         let new = &cluster.new.nodes[0];
         out.notice(&format!(
             "PostgreSQL {} on port {} will be upgraded to {} on port {}, in \"{}\"",
-            cluster.old.version,
+            PgVersion(cluster.old.version),
             server.port,
             setup.to(),
             new.port,

@@ -336,7 +336,10 @@ fn directories(
         ));
     }
     roots.extend(
-        Path::new(&member.node.data_dir).join("pg_wal").read_link().ok().filter(|path| path.is_absolute()),
+        pgleap_postgres::LocalHost::wal_dir_in(Path::new(&member.node.data_dir))
+            .read_link()
+            .ok()
+            .filter(|path| path.is_absolute()),
     );
     roots.extend(
         poolers.iter().flat_map(|pooler| &pooler.installed.files).map(|file| parent(file).to_owned()),

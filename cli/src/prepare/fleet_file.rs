@@ -65,6 +65,12 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
             "Set prepare_to to a newer major version.",
         ));
     }
+    if !PgVersion(node.major).has(Feature::HbaRules) {
+        return Err(refusal(
+            "cannot prepare a cluster that runs a version before PostgreSQL 10".to_owned(),
+            "Write its fleet file with \"pgleap fleet import\" instead.",
+        ));
+    }
     let sections = [(file, "raft"), (file, "kubernetes"), (file, "citus"), (dynamic, "standby_cluster")];
     if let Some((_, key)) = sections.iter().find(|(all, key)| !all[key].is_null()) {
         return Err(refusal(

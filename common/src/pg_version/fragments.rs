@@ -32,6 +32,12 @@ impl PgVersion {
             either(feature, &format!("{{}}.{name}"), &without)
         };
         match name {
+            "attidentity" => column(Feature::IdentityColumns, "''::\"char\""),
+            "collprovider" => column(Feature::CollationProviders, "'c'::\"char\""),
+            "collversion" => column(Feature::CollationProviders, "NULL::text"),
+            "polpermissive" => column(Feature::RestrictivePolicies, "true"),
+            "relispartition" => column(Feature::Partitioning, "false"),
+            "relpartbound" => column(Feature::Partitioning, "NULL::pg_node_tree"),
             "atthasmissing" => column(Feature::FastDefaults, "false"),
             "attmissingval" => column(Feature::FastDefaults, "NULL::text[]"),
             "conparentid" => column(Feature::PartitionedKeys, "0::oid"),
@@ -56,6 +62,17 @@ impl PgVersion {
             "generic_plans" => either(Feature::PlanCacheMode, "{} plan_cache_mode = force_generic_plan", ""),
             "without_jit" => either(Feature::Jit, "{} jit = off", ""),
             "replicates_truncate" => either(Feature::ReplicatedTruncate, "true", "false"),
+            "collation_actual_version" => either(
+                Feature::CollationProviders,
+                "pg_catalog.pg_collation_actual_version({})",
+                "NULL::text",
+            ),
+            "partkeydef" => either(Feature::Partitioning, "pg_get_partkeydef({})", "NULL::text"),
+            "statisticsobjdef" => {
+                either(Feature::ExtendedStatistics, "pg_get_statisticsobjdef({})", "NULL::text")
+            }
+            // The substitute for `pg_stat_activity` has the later types.
+            "backend_type" if self.needs_pglogical() => Some(format!("{argument}.backend_type")),
             "backend_type" => either(
                 Feature::WorkerTypes,
                 "{}.backend_type",
@@ -80,9 +97,11 @@ impl PgVersion {
             "partition_ancestors" => either(
                 Feature::PartitionFunctions,
                 "pg_catalog.pg_partition_ancestors({})",
-                "unnest(ARRAY(WITH RECURSIVE up(ancestor) AS (SELECT {}::oid UNION ALL SELECT inhparent FROM up \
-                 JOIN pg_class child ON child.oid = ancestor AND child.relispartition \
-                 JOIN pg_inherits ON inhrelid = ancestor) TABLE up))",
+                &self.sql(
+                    "unnest(ARRAY(WITH RECURSIVE up(ancestor) AS (SELECT {}::oid UNION ALL SELECT inhparent FROM up \
+                     JOIN pg_class child ON child.oid = ancestor AND @relispartition(child) \
+                     JOIN pg_inherits ON inhrelid = ancestor) TABLE up))",
+                ),
             ),
             "random_uuid" => either(
                 Feature::RandomUuid,

@@ -1,14 +1,18 @@
 //! What each major version of PostgreSQL can do.
 
+mod before_10;
 mod fragments;
+mod substitution;
 
-/// A major version, such as 15.
+pub use self::substitution::{Substitute, substitute};
+
+/// A major version, such as 15. 9 stands for 9.6, and 0 for an older or unknown one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PgVersion(pub u32);
 
 impl PgVersion {
     /// The oldest version of an old cluster.
-    pub const OLDEST_SOURCE: PgVersion = PgVersion(10);
+    pub const OLDEST_SOURCE: PgVersion = PgVersion(9);
     /// The oldest version of a new cluster.
     pub const OLDEST_TARGET: PgVersion = PgVersion(13);
     /// The newest version whose system catalogs pgleap is tested with.
@@ -16,7 +20,16 @@ impl PgVersion {
 
     /// Reads the start of a text such as `18.6 (Debian)` or `19rc1`.
     pub fn parse(server_version: &str) -> Option<PgVersion> {
-        server_version.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok().map(PgVersion)
+        let mut numbers = server_version.split(|c: char| !c.is_ascii_digit());
+        match (numbers.next()?.parse().ok()?, numbers.next()) {
+            (9, Some(second)) if second != "6" => Some(PgVersion(0)),
+            (major, _) => Some(PgVersion(major)),
+        }
+    }
+
+    /// The major version of a `server_version_num`.
+    pub fn of_number(version_num: u32) -> PgVersion {
+        PgVersion(if version_num < 90_600 { 0 } else { version_num / 10_000 })
     }
 
     /// Whether this version has the feature.
@@ -24,10 +37,31 @@ impl PgVersion {
         self.0 >= feature.since()
     }
 
+    /// Whether this is 9.6, which has no publications and subscriptions.
+    pub fn needs_pglogical(self) -> bool {
+        self == PgVersion(9)
+    }
+
     /// Why a cluster of this version cannot be upgraded, if it cannot.
     pub fn unsupported_source(self) -> Option<&'static str> {
-        (self < PgVersion::OLDEST_SOURCE)
-            .then_some("versions before PostgreSQL 10 have no logical replication")
+        (self < PgVersion::OLDEST_SOURCE).then_some("versions before PostgreSQL 9.6 are not supported")
+    }
+}
+
+impl std::fmt::Display for PgVersion {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            9 => f.write_str("9.6"),
+            major => write!(f, "{major}"),
+        }
+    }
+}
+
+/// A `server_version_num` as text: `15.18` or `9.6.24`.
+pub fn release_name(version_num: u32) -> String {
+    match (version_num / 10_000, version_num % 10_000) {
+        (major @ 1..=9, rest) => format!("{major}.{}.{}", rest / 100, rest % 100),
+        (major, minor) => format!("{major}.{minor}"),
     }
 }
 
@@ -51,6 +85,22 @@ macro_rules! features {
 }
 
 features! {
+    10: {
+        CollationProviders: "ICU collations, and `pg_collation.collprovider` and `collversion`.",
+        ConninfoLists: "libpq's `passfile`, `target_session_attrs` and lists of hosts.",
+        ExtendedStatistics: "`CREATE STATISTICS`.",
+        HbaRules: "The view `pg_hba_file_rules`.",
+        IdentityColumns: "Identity columns.",
+        LoggedHashIndexes: "Hash indexes are written to the WAL, and have their present format.",
+        MonitoringRoles: "`pg_monitor` and its members.",
+        Partitioning: "Partitioned tables.",
+        RecoveryTargetLsn: "`recovery_target_lsn`.",
+        RestrictivePolicies: "`CREATE POLICY … AS RESTRICTIVE`.",
+        Scram: "SCRAM authentication.",
+        SequenceCatalog: "`pg_sequence`, `pg_sequence_last_value` and `CREATE SEQUENCE … AS`.",
+        TemporarySlots: "Temporary replication slots.",
+        WalNames: "Functions, programs and directories say `wal`, `lsn` and `xact` instead of `xlog`, `location` and `clog`.",
+    }
     11: {
         CoveringIndexes: "`CREATE INDEX … INCLUDE`, and `pg_index.indnkeyatts`.",
         ExtendedHashes: "`hashtextextended`.",
@@ -152,5 +202,22 @@ features! {
         SenderShutdownTimeout: "`wal_sender_shutdown_timeout`.",
         SequenceReplication: "Subscriptions can synchronize sequences.",
         SmallerLockTable: "The same `max_locks_per_transaction` holds half as many locks.",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_version_before_10_is_a_source() {
+        for (text, number, is_supported) in
+            [("9.5.25", 90_525, false), ("9.6.3", 90_603, true), ("10.6", 100_006, true)]
+        {
+            let version = PgVersion::of_number(number);
+            assert_eq!((PgVersion::parse(text), release_name(number).as_str()), (Some(version), text));
+            assert_eq!(version.unsupported_source().is_none(), is_supported);
+        }
+        assert_eq!([9, 10].map(|major| PgVersion(major).to_string()), ["9.6", "10"]);
     }
 }

@@ -154,6 +154,16 @@ pub fn copy_schema(schema: &str) -> String {
     format!("{schema}_copy")
 }
 
+/// The statements that create only these functions, in a schema that has whatever else they call.
+pub fn functions(schema: &str, names: &[&str]) -> String {
+    let is_named = |text: &&str| names.iter().any(|name| text.starts_with(&format!("{name}(")));
+    let all = Access::Full.functions();
+    let named =
+        all.split("\nCREATE FUNCTION {schema}.").filter(is_named).filter_map(|text| text.split_once("$$;"));
+    let script = String::from_iter(named.map(|(text, _)| format!("CREATE FUNCTION {{schema}}.{text}$$;\n")));
+    script.replace("{schema}", &ident(schema))
+}
+
 /// Fills in the placeholders of a script.
 fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
     for (key, name) in event_triggers(schema) {

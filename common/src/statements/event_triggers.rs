@@ -21,7 +21,7 @@ SELECT evtname, nullif(coalesce(noted[2], whole), '') AS comment,
       CASE WHEN evtenabled = 'A' OR evtenabled = 'O' AND noted[1] = 'ALWAYS' THEN 'ALWAYS'
         WHEN evtenabled = 'R' OR evtenabled = 'D' AND noted[1] = 'REPLICA' THEN 'REPLICA' END AS mode
     FROM pg_event_trigger e, obj_description(e.oid, 'pg_event_trigger') AS whole,
-      regexp_match(whole, '^pgleap: was ENABLE (ALWAYS|REPLICA).?(.*)') AS noted
+      LATERAL (SELECT (SELECT regexp_matches(whole, '^pgleap: was ENABLE (ALWAYS|REPLICA).?(.*)'))) AS m(noted)
     WHERE evtname !~ '^!?pgleap_' AND evtevent <> 'login'
       AND (pg_has_role(evtowner, 'USAGE') OR evtowner NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
@@ -50,7 +50,7 @@ pub fn restore(schema: &str) -> String {
     format!(
         "DO $$ DECLARE t record;
 BEGIN
-  IF EXISTS (SELECT FROM pg_namespace WHERE regexp_replace(nspname, '(_r)?_identity$', '') = {}) THEN
+  IF EXISTS (SELECT FROM pg_namespace WHERE regexp_replace(nspname, '(_r)?_(identity|pglogical)$', '') = {}) THEN
     RETURN;
   END IF;
   FOR t IN {TRIGGERS} AND noted IS NOT NULL

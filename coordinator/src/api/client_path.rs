@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::sh;
 use pgleap_core::fleet::{ServiceSpec, parse_cached};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
@@ -86,7 +87,7 @@ fn fault(found: &ServiceFacts, writes: bool, major: Option<u32>) -> Option<Strin
     if !found.error.is_empty() {
         Some(format!("fails: {}", found.error))
     } else if major.is_some_and(|major| major != found.major) {
-        Some(format!("reaches PostgreSQL {}, which is the subscriber", found.major))
+        Some(format!("reaches PostgreSQL {}, which is the subscriber", PgVersion(found.major)))
     } else {
         (writes && !found.accepts_writes).then(|| "reaches a read-only server".to_owned())
     }
@@ -122,6 +123,7 @@ pub(super) fn add_outage(status: &mut OperationStatus, operation: &Operation, no
     if patroni.is_some() || !matches!(now.nodes.get(name), Some(Ok(observed)) if !observed.running) {
         return;
     }
+    let major = PgVersion(*major);
     let debian = config_file
         .strip_prefix(&format!("/etc/postgresql/{major}/"))
         .and_then(|rest| rest.strip_suffix("/postgresql.conf"));

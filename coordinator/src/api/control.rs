@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Api;
 use super::deletions::validate_accept;
-use super::error::{UNCHANGED, find, internal, precondition, refused};
+use super::error::{UNCHANGED, find, internal, precondition, refused, require_native_replication};
 use super::propose::Target;
 use crate::driver::{FailoverVerdict, copy_local_writes, observe_all_nodes};
 use pgleap_core::deletions::has_stopped_with;
@@ -48,6 +48,9 @@ impl Api {
         validate_accept(&accept, &[])?;
         let state = self.raft.read().await.map_err(refused)?.state;
         let found = find(&state, &name)?;
+        if carry {
+            require_native_replication(found, Code::LocalWrites, "--carry")?;
+        }
         if !carry && has_stopped_with(found, Code::LocalWrites) && state.requests.get(&request_id).is_none() {
             self.require_consent(peer, found, ("retry", &accept), self.local_writes(found).await).await?;
         }

@@ -11,7 +11,7 @@ use pgleap_proto::{Code, Diagnostic};
 use tonic::Status;
 
 use super::Api;
-use super::error::{find, invalid, precondition, refused};
+use super::error::{find, invalid, precondition, refused, require_native_replication};
 use crate::raft::audit::Authorized;
 
 /// PostgreSQL's limit.
@@ -43,6 +43,7 @@ impl Api {
         };
         let state = self.raft.read().await.map_err(refused)?.state;
         let known = find(&state, &request.name)?;
+        require_native_replication(known, Code::DatabaseNotChanged, "changes of databases")?;
         if !known.is_upgrading() || !known.plan.changes_databases() {
             return Err(precondition(error("the databases of this operation cannot change").with_detail(
                 "It must be in progress, replicate DDL, and have been started by a release after 0.2.",

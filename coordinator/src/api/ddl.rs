@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Api;
 use super::diff::comparable;
-use super::error::{agent_too_old, find, invalid, precondition, refused};
+use super::error::{agent_too_old, find, invalid, precondition, refused, require_native_replication};
 use crate::driver::{greet, status_diagnostic};
 use crate::explain::no_response;
 use crate::raft::audit::Authorized;
@@ -30,6 +30,7 @@ impl Api {
     ) -> Result<DdlReply, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &request.name)?;
+        require_native_replication(operation, Code::DdlNotResolved, "DDL")?;
         let refusal = |message: String| Diagnostic::new(Code::DdlNotResolved, message);
         let topology = comparable(operation)
             .ok()

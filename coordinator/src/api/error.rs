@@ -44,6 +44,19 @@ pub(super) fn agent_too_old(host: &str) -> Diagnostic {
         .with_hint("Update the agent.")
 }
 
+/// Refuses a command that needs the logical replication of PostgreSQL itself.
+pub(super) fn require_native_replication(
+    operation: &Operation,
+    code: Code,
+    what: &str,
+) -> Result<(), Status> {
+    if !operation.plan.uses_pglogical() {
+        return Ok(());
+    }
+    let error = Diagnostic::new(code, format!("an upgrade from PostgreSQL 9.6 does not support {what}"));
+    Err(precondition(error.with_hint("See \"PostgreSQL 9.6\" in docs/support.md.")))
+}
+
 /// The error for a plan without a traffic topology.
 pub(super) fn plan_too_old() -> Diagnostic {
     Diagnostic::new(Code::PlanTooOld, "the operation was planned by an older version of pgleap")

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pgleap_common::metrics::Page;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::{CoordinatorStatus, OperationStatus, StatusReply, TrafficStatus};
 use pgleap_proto::states::{OperationState, StepState};
 
@@ -44,7 +45,7 @@ fn add_coordinator(page: &mut Page, status: &CoordinatorStatus) {
 
 fn add_operation(page: &mut Page, operation: &OperationStatus, now: Timestamp) {
     let cluster = ("cluster", operation.cluster.as_str());
-    let (old, new) = (operation.old_major.to_string(), operation.new_major.to_string());
+    let (old, new) = (PgVersion(operation.old_major).to_string(), operation.new_major.to_string());
     let info = [
         cluster,
         ("operation", &operation.operation),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
 use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
@@ -105,7 +106,9 @@ fn operation_finding(operation: &Operation) -> Finding {
     };
     let message = format!(
         "the {writer} cluster accepts writes; operation {} ({} → {}) {state}",
-        operation.id, plan.old_major, plan.new_major
+        operation.id,
+        PgVersion(plan.old_major),
+        plan.new_major
     );
     finding(OPERATION, (severity, format!("cluster {}", plan.cluster), message), next(operation))
 }

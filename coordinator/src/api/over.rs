@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_core::plan::{Finish, Resources, TrafficTopology};
 use pgleap_core::state::{Operation, Side, Status};
 use pgleap_proto::node::Node;
@@ -9,7 +10,7 @@ use pgleap_proto::snapshot::Task;
 
 /// Returns which cluster serves clients, and the remaining manual tasks. Both are empty before the operation ends.
 pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
-    let (old, new) = (operation.plan.old_major, operation.plan.new_major);
+    let (old, new) = (PgVersion(operation.plan.old_major), operation.plan.new_major);
     let topology = operation.plan.traffic_topology();
     let nodes = |side: Side| topology.as_ref().map(|topology| names(topology, side)).unwrap_or_default();
     match (&operation.status, operation.traffic.writer) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, try_join};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::Peer;
 use pgleap_core::state::audit::{CONSENT, DRY_RUN, Note};
 use pgleap_proto::fleet::{
@@ -288,10 +289,10 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
         return Ok(());
     }
     let (stays, goes) = match writer {
-        Side::Old => (plan.old_major, plan.new_major),
-        Side::New => (plan.new_major, plan.old_major),
+        Side::Old => (PgVersion(plan.old_major), PgVersion(plan.new_major)),
+        Side::New => (PgVersion(plan.new_major), PgVersion(plan.old_major)),
     };
-    let cluster = &plan.cluster;
+    let (cluster, stay_on) = (&plan.cluster, PgVersion(stay_on));
     if operation.traffic.count == 0 && stay_on != stays {
         let message =
             format!("cannot finish: writes were never switched to the new cluster (PostgreSQL {goes})");
@@ -305,7 +306,7 @@ fn stays_on(operation: &Operation, stay_on: u32) -> Result<(), Diagnostic> {
                  stay on PostgreSQL {stays}, run \"pgleap finish {cluster} --stay-on {stays}\"."
             )));
     }
-    if stay_on != 0 && stay_on != stays {
+    if stay_on.0 != 0 && stay_on != stays {
         return Err(Diagnostic::new(Code::StayOnMismatch, format!("cannot finish on PostgreSQL {stay_on}"))
             .with_detail(format!(
                 "The {writer} cluster accepts writes, so PostgreSQL {stays} would stay. {UNCHANGED}"

@@ -105,21 +105,22 @@ pub(super) fn blockers(
             .with_hint("Connect them to the current primary, or drop unused slots.")
     });
 
-    // Nothing is handed over to or from a remote node.
-    let has_remote = topology.cluster.has_remote();
-    let staying = source.neighbors.clone().filter(|_| has_remote).unwrap_or_default();
+    // Nothing is handed over to or from a remote node, or version 9.6.
+    let uses_pglogical = topology.old.what.pglogical;
+    let stays = uses_pglogical || topology.cluster.has_remote();
+    let place = if uses_pglogical { "PostgreSQL 9.6" } else { "a remote node" };
+    let staying = source.neighbors.clone().filter(|_| stays).unwrap_or_default();
     let by_hand =
         |error: Diagnostic| error.with_hint("Create them on the other cluster yourself, or drop them.");
     let slots =
         staying.consumers.iter().map(|one| format!("slot \"{}\" in database \"{}\"", one.slot, one.database));
-    let message = "logical slots cannot be moved to or from a remote node";
-    let down =
-        if has_remote { to_blocker(message, Some(CONSUMERS), slots.collect(), &by_hand) } else { down };
+    let message = format!("logical slots cannot be moved to or from {place}");
+    let down = if stays { to_blocker(&message, Some(CONSUMERS), slots.collect(), &by_hand) } else { down };
     let incoming = staying.subscriptions.iter();
     let incoming =
         incoming.map(|one| format!("subscription \"{}\" in database \"{}\"", one.name, one.database));
-    let message = "subscriptions cannot be moved to or from a remote node";
-    let incoming = to_blocker(message, Some(SUBSCRIPTIONS), incoming.collect(), &by_hand);
+    let message = format!("subscriptions cannot be moved to or from {place}");
+    let incoming = to_blocker(&message, Some(SUBSCRIPTIONS), incoming.collect(), &by_hand);
 
     // The target reads its own copy to compare it, so the limits apply to both clusters.
     let both = |copies: fn(&DatabaseFacts) -> bool| {

@@ -18,7 +18,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::error::{agent_too_old, find, invalid, plan_too_old, precondition, refused};
+use super::error::{
+    agent_too_old, find, invalid, plan_too_old, precondition, refused, require_native_replication,
+};
 use super::{Api, Events};
 use crate::driver::status_diagnostic;
 use crate::raft::audit::Authorized;
@@ -64,6 +66,7 @@ impl Api {
     ) -> Result<Events<ValidateEvent>, Status> {
         let state = self.raft.read().await.map_err(refused)?.state;
         let operation = find(&state, &name)?;
+        require_native_replication(operation, Code::ResyncFailed, "resynchronization")?;
         if tables.is_empty() {
             return Err(invalid(Diagnostic::unspecified(
                 "no tables were specified for the resynchronization",

@@ -77,6 +77,10 @@ async fn adopt(
         }
         Some(FailoverVerdict::Unclear(why)) => Err(why),
         Some(FailoverVerdict::Lost(why)) => Err(why.with_hint(hint)),
+        None if known.plan.uses_pglogical() => {
+            Err(error("an upgrade from PostgreSQL 9.6 does not survive a failover")
+                .with_hint("Cancel the operation, and start again."))
+        }
         None => Err(error("an agent does not respond, or an agent or the plan is of an earlier release")
             .with_hint(hint)),
     }

@@ -62,7 +62,7 @@ impl Observations {
     /// Whether `operation` can continue. `None`: there is no failover after which it could. See [`Adoption`] for
     /// `was_equal`.
     pub fn failover_verdict(&self, operation: &Operation, was_equal: bool) -> Option<FailoverVerdict> {
-        let topology = operation.plan.traffic_topology()?;
+        let topology = operation.plan.traffic_topology().filter(|_| !operation.plan.uses_pglogical())?;
         let seen = self.reports();
         let failed_over =
             |side| seen.iter().any(|node| node.side == side && has_changed_role(operation, &topology, node));

@@ -63,8 +63,13 @@ pub fn written(
         node.name
     );
     let reason = Diagnostic::new(Code::LocalWrites, message)
-        .with_detail(format!("It is the subscriber, so these writes are missing on the {writer} cluster."))
-        .with_hint(format!(
+        .with_detail(format!("It is the subscriber, so these writes are missing on the {writer} cluster."));
+    if node.pglogical {
+        let hint = "Stop the client that writes there. An upgrade from PostgreSQL 9.6 cannot reconcile these rows: \
+            save those that you need, and end the operation.";
+        return Some((reason.with_hint(hint), Vec::new()));
+    }
+    let reason = reason.with_hint(format!(
             "Stop the client that writes there, then run \"pgleap retry {cluster} --carry\" to copy inserted rows \
              to the {writer} cluster. Handle updated, deleted or unwanted rows manually: see the commands below, \
              and {GUIDE}."

@@ -1,5 +1,6 @@
 //! The actions of buttons. Each is a subcommand of the command line, and makes the same call.
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::states::OperationState;
 
@@ -64,7 +65,7 @@ impl Action {
 
     /// The label of the button, and the consequence of pressing it.
     pub fn label_and_consequence(self, status: &OperationStatus) -> (String, String) {
-        let OperationStatus { cluster, old_major: old, new_major: new, .. } = status;
+        let (cluster, old, new) = (&status.cluster, PgVersion(status.old_major), PgVersion(status.new_major));
         let (writes, subscriber) = majors(status);
         let moved = |from, to| {
             format!(
@@ -130,12 +131,9 @@ pub(super) fn is_rehearsing(status: &OperationStatus) -> bool {
 }
 
 /// The major version that accepts writes, and the other one.
-pub(super) fn majors(status: &OperationStatus) -> (u32, u32) {
-    if has_moved(status) {
-        (status.new_major, status.old_major)
-    } else {
-        (status.old_major, status.new_major)
-    }
+pub(super) fn majors(status: &OperationStatus) -> (PgVersion, PgVersion) {
+    let (old, new) = (PgVersion(status.old_major), PgVersion(status.new_major));
+    if has_moved(status) { (new, old) } else { (old, new) }
 }
 
 /// What the text of a confirmation depends on. A confirmation is valid only as long as this is unchanged.

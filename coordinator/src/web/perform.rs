@@ -99,7 +99,7 @@ pub(super) async fn perform(
             api.finish(visitor.request(FinishRequest {
                 name,
                 request_id,
-                stay_on: majors(status).0,
+                stay_on: majors(status).0.0,
                 accept,
                 ..FinishRequest::default()
             }))

@@ -1,6 +1,7 @@
 //! The contents of an operation's report, from its events and the audit log, and their Markdown.
 
 use jiff::Timestamp;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_core::format::{self, labelled};
 use pgleap_core::observations::{self, FINDINGS, PROBLEM, SEPARATOR, SETTINGS, VERSIONS};
 use pgleap_core::state::Operation;
@@ -106,7 +107,7 @@ impl Report {
             title: format!(
                 "{}: PostgreSQL {} to {}",
                 labelled(&plan.cluster, operation.rehearsal),
-                plan.old_major,
+                PgVersion(plan.old_major),
                 plan.new_major
             ),
             summary,

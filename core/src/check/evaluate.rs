@@ -52,6 +52,10 @@ pub enum Need {
     RemoteNew,
     /// A new cluster of a later major version.
     NewerMajor,
+    /// An old cluster that needs pglogical.
+    Pglogical,
+    /// An old cluster with logical replication of its own.
+    NativeReplication,
 }
 
 impl Check {
@@ -64,6 +68,8 @@ impl Check {
             Need::RemoteOld => cluster.old.is_remote(),
             Need::RemoteNew => cluster.new.is_remote(),
             Need::NewerMajor => cluster.new.version > cluster.old.version,
+            Need::Pglogical => cluster.uses_pglogical(),
+            Need::NativeReplication => !cluster.uses_pglogical(),
         };
         self.methods.contains(&cluster.method()) && self.needs.iter().all(is_met)
     }

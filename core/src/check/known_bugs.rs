@@ -63,7 +63,8 @@ impl KnownBug {
 
     pub fn affects(&self, version: u32) -> bool {
         if version < 110_000 {
-            return self.affects((version + FROM_10_TO_11).max(110_000));
+            // The check `pglogical` covers 9.6.
+            return version >= 100_000 && self.affects((version + FROM_10_TO_11).max(110_000));
         }
         match (self.fix_for(version), self.range) {
             (Some(fix), Range::PreviousMinor) => version + 1 == fix,

@@ -1,6 +1,8 @@
 //! PostgreSQL's minor releases come in sets: on one day every supported major gets one. A newer set may write
 //! something into the catalogs that a newer major of an older set does not understand.
 
+pub(super) use pgleap_common::pg_version::release_name as shown;
+
 /// The sets, oldest first, each with its date and the minor of each major. The dates come from the release
 /// notes. The last set is incomplete: not all of its minors are known. The final releases of 10 and 11 are older than their set.
 const SETS: &[(&str, &[(u32, u32)])] = &[
@@ -91,11 +93,6 @@ pub(super) fn knows_column_options(release: Release) -> bool {
 pub(super) fn newest(major: u32) -> Option<u32> {
     let minors = SETS.iter().flat_map(|(_, minors)| minors.iter());
     minors.filter(|(m, _)| *m == major).map(|(major, minor)| major * 10_000 + minor).max()
-}
-
-/// `150018` -> `15.18`.
-pub(super) fn shown(version_num: u32) -> String {
-    format!("{}.{}", version_num / 10_000, version_num % 10_000)
 }
 
 #[cfg(test)]

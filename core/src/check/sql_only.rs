@@ -8,7 +8,7 @@ use pgleap_proto::node::ControlData;
 use super::evaluate::{NOT_CHECKED, Need, finding};
 use super::owners::Owners;
 use super::{Facts, Problem, TABLE, run_some};
-use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
+use crate::fleet::{ClusterSpec, DdlSpec, NewNodeSpec, OldNodeSpec};
 
 /// Checks an upgrade of the primary at `host` to the major version `to`. The last findings name every check that was not
 /// run completely.
@@ -16,6 +16,9 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
     let setting = |name: &str| server.settings.get(name).cloned();
     let mut cluster = ClusterSpec { name: host.to_owned(), ..ClusterSpec::default() };
     (cluster.old.version, cluster.new.version) = (server.version_num / 10_000, to);
+    if cluster.uses_pglogical() {
+        cluster.options.ddl = DdlSpec::Refuse;
+    }
     let data_dir = setting("data_directory").unwrap_or_else(|| "unknown".to_owned());
     cluster.old.nodes.push(OldNodeSpec {
         name: "primary".into(),

@@ -1,6 +1,8 @@
 //! What a new fleet file changes, as text. Also tells whether it changes a cluster that must not
 //! change now.
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::spec::{ClusterSpec, FleetSpec};
 
 /// One line for everything that `new` adds, removes or changes. Empty: it changes nothing.
@@ -76,7 +78,7 @@ fn cluster_changes(name: &str, old: &ClusterSpec, new: &ClusterSpec, changes: &m
     let facts = |c: &ClusterSpec| -> Named<String> {
         let (o, n, p) = (&c.old, &c.new, &c.options);
         [
-            ("old.version", o.version.to_string()),
+            ("old.version", PgVersion(o.version).to_string()),
             ("old.bin_dir", o.bin_dir.clone()),
             ("old.superuser", o.superuser.clone()),
             ("old.replication", login(&o.replication)),

@@ -47,6 +47,11 @@ impl ClusterSpec {
         }
     }
 
+    /// Whether the clusters replicate through pglogical.
+    pub fn uses_pglogical(&self) -> bool {
+        PgVersion(self.old.version).needs_pglogical()
+    }
+
     /// Whether pgleap makes the new nodes from a physical clone.
     pub fn is_cloned(&self) -> bool {
         Method::PHYSICAL.contains(&self.method())

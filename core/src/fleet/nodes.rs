@@ -20,6 +20,7 @@ impl ClusterSpec {
             config_file: node.config_file.clone(),
             wal_dir: String::new(),
             swaps_port: self.swaps_ports(),
+            pglogical: self.uses_pglogical(),
             remote: node
                 .remote
                 .as_ref()
@@ -72,6 +73,7 @@ impl ClusterSpec {
             environment: self.new.environment.clone().into_iter().collect(),
             wal_dir: node.wal_dir.clone(),
             swaps_port: self.swaps_ports(),
+            pglogical: self.uses_pglogical(),
             remote: node
                 .remote
                 .as_ref()

@@ -86,7 +86,7 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
         .collect();
     let traffic = traffic(section.section("traffic", None));
     let guard = guard(section.section("guard", None));
-    let options = options(section.section("options", None));
+    let options = options(section.section("options", None), PgVersion(old.version));
     let waivers = section.sections("waiver", None).into_iter().map(waiver).collect();
     section.finish();
     ClusterSpec {
@@ -105,20 +105,29 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     }
 }
 
+/// 0 after a fault.
+fn old_version(section: &mut Section<'_, '_>) -> u32 {
+    let oldest = PgVersion::OLDEST_SOURCE;
+    let text = section.peek_text("version").unwrap_or_default();
+    let is_oldest = text == oldest.to_string();
+    let is_early =
+        text.starts_with("9.") || section.peek_number("version").is_some_and(|major| major <= oldest.0);
+    if !is_early || !section.has_refused("version") {
+        return small(section.number("version", u64::from(oldest.0) + 1, NEWEST_MAJOR, "15"));
+    }
+    if is_oldest {
+        return oldest.0;
+    }
+    section.fault(
+        "version",
+        format!("the only supported version before PostgreSQL 10 is {oldest}"),
+        format!("Use version = {oldest}. Upgrade an older cluster with pg_upgrade first."),
+    );
+    0
+}
+
 fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
-    let oldest = PgVersion::OLDEST_SOURCE.0;
-    let version = match section.peek_number("version").and_then(|major| PgVersion(major).unsupported_source())
-    {
-        Some(reason) if section.has_refused("version") => {
-            section.fault(
-                "version",
-                reason,
-                format!("Upgrade to PostgreSQL {oldest} or later with pg_upgrade first."),
-            );
-            0
-        }
-        _ => small(section.number("version", oldest.into(), NEWEST_MAJOR, "15")),
-    };
+    let version = old_version(&mut section);
     let bin_dir = section.required_path("bin_dir", "\"/usr/lib/postgresql/15/bin\"");
     let is_remote = section.any_has("node", "connection");
     if is_remote {
@@ -354,8 +363,11 @@ fn tablespace(mut section: Section<'_, '_>) -> TablespaceSpec {
     TablespaceSpec { from, to }
 }
 
-fn options(mut section: Section<'_, '_>) -> OptionsSpec {
-    let defaults = OptionsSpec::default();
+fn options(mut section: Section<'_, '_>, old: PgVersion) -> OptionsSpec {
+    let mut defaults = OptionsSpec::default();
+    if old.needs_pglogical() {
+        (defaults.ddl, defaults.manual_resync) = (DdlSpec::Refuse, true);
+    }
     let slot_timeout_ms =
         section.optional_duration_ms("slot_timeout", "10m").unwrap_or(defaults.slot_timeout_ms);
     let long = section.optional_duration_ms("long_transaction", "5m").unwrap_or(defaults.long_transaction_ms);
@@ -407,7 +419,7 @@ fn options(mut section: Section<'_, '_>) -> OptionsSpec {
         clone_rate,
         parallel_clones: parallel_clones.map_or(defaults.parallel_clones, small),
         ddl: ddl.unwrap_or(defaults.ddl),
-        manual_resync: resync == Some("manual"),
+        manual_resync: resync.map_or(defaults.manual_resync, |choice| choice == "manual"),
         streams,
         validate: rows,
     }

@@ -150,6 +150,14 @@ impl<'r, 't> Section<'r, 't> {
         self.table?.get(key)?.get_ref().as_integer()?.as_str().parse().ok()
     }
 
+    /// The text of a string or of a number with a fraction, without reporting faults.
+    pub(super) fn peek_text(&self, key: &str) -> Option<&str> {
+        match self.table?.get(key)?.get_ref() {
+            DeValue::Float(float) => Some(float.as_str()),
+            other => other.as_str(),
+        }
+    }
+
     /// Reads a required whole number. 0 after a fault.
     pub(super) fn number(&mut self, key: &'static str, least: u64, most: u64, example: &str) -> u64 {
         let there = self.table.is_some_and(|table| table.contains_key(key));
@@ -394,7 +402,7 @@ impl<'r, 't> Section<'r, 't> {
         self.table.is_some()
     }
 
-    /// Whether the table has a key that the caller rejects with its own message.
+    /// Whether the table has a key whose value the caller handles itself.
     pub(super) fn has_refused(&mut self, key: &'static str) -> bool {
         self.table.is_some_and(|table| table.contains_key(key)) && self.find(key).is_some()
     }

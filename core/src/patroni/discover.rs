@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use pgleap_common::patroni::{Cluster, Config, Status};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -100,7 +101,7 @@ pub fn discover(sources: &Sources) -> Result<ImportedCluster, Diagnostic> {
     let majors: Vec<u32> = sources
         .statuses
         .values()
-        .map(|status| status.server_version / 10_000)
+        .map(|status| PgVersion::of_number(status.server_version).0)
         .filter(|major| *major > 0)
         .collect();
     imported.major = majors.first().copied().unwrap_or_default();

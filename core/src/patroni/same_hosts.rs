@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::discover::{ImportedCluster, ImportedMember};
 use super::write::{key, quoted};
 use crate::fleet::MAX_NODE_NAME_LENGTH;
@@ -28,7 +30,7 @@ pub struct SameHosts {
 impl SameHosts {
     /// A path of the old version with the new version's number: `/usr/pgsql-15/bin` becomes `/usr/pgsql-18/bin`.
     pub fn versioned(&self, path: &str, old: u32) -> Option<String> {
-        let part = |part: &str| match part.strip_suffix(&old.to_string()) {
+        let part = |part: &str| match part.strip_suffix(&PgVersion(old).to_string()) {
             Some(start) if start.is_empty() || start.ends_with('-') => format!("{start}{}", self.major),
             _ => part.to_owned(),
         };
@@ -112,7 +114,13 @@ impl SameHosts {
                 } else {
                     format!("{}-seed", member.data_dir.trim_end_matches('/'))
                 };
-                key(out, "seed_dir", &seed, &format!("/var/lib/postgresql/{old}/main-seed"), "")?;
+                key(
+                    out,
+                    "seed_dir",
+                    &seed,
+                    &format!("/var/lib/postgresql/{}/main-seed", PgVersion(old)),
+                    "",
+                )?;
             }
             key(
                 out,

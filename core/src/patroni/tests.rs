@@ -312,7 +312,7 @@ fn unsafe_declarations_are_refused() {
         ("replace = \"o1\"", "replace = \"o2\"", "another new node uses it"),
         ("borrow =", "replace =", "the first new node must borrow"),
         ("version = 18", "version = 18\nsynchronous_standbys = 1", "fewer standbys"),
-        ("version = 15", "version = 9", "have no logical replication"),
+        ("version = 15", "version = 9.5", "only supported version before PostgreSQL 10"),
     ] {
         let error = fleet::parse_new(&on_same_hosts(true).replace(from, to), "test").unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::SameHosts;
 use super::discover::{ImportedCluster, ImportedMember};
 use crate::fleet::{MAX_LABEL_LENGTH, MAX_NODE_NAME_LENGTH};
@@ -86,10 +88,12 @@ fn write(
     writeln!(out, "\n[[cluster]]\nname = {}\n\n[cluster.old]", quoted(&name))?;
     match imported.major {
         0 => writeln!(out, "# version = 15   # unknown, because no member is running")?,
-        major => writeln!(out, "version = {major}")?,
+        major => writeln!(out, "version = {}", PgVersion(major))?,
     }
-    let example =
-        format!("/usr/lib/postgresql/{}/bin", if imported.major == 0 { 15 } else { imported.major });
+    let example = format!(
+        "/usr/lib/postgresql/{}/bin",
+        PgVersion(if imported.major == 0 { 15 } else { imported.major })
+    );
     key(out, "bin_dir", &imported.bin_dir, &example, "")?;
     key(out, "superuser", &imported.superuser, "postgres", "")?;
     let passfile = "passfile = \"/var/lib/postgresql/.pgpass\"";

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::node::ControlData;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::output::Kind as OutputKind;
@@ -102,6 +103,11 @@ fn follows_early_failover(step: &PlannedStep) -> bool {
     matches!(&step.action.kind, Some(Kind::Subscribe(Subscribe { failover: Some(failover), .. })) if failover.create)
 }
 
+fn stops_at_restore_point(step: &PlannedStep) -> bool {
+    let Some(Kind::RecoverTo(recover)) = &step.action.kind else { return false };
+    recover.node.as_ref().is_some_and(|node| !PgVersion(node.major).has(Feature::RecoveryTargetLsn))
+}
+
 /// Adapts an action that `finish` undoes, so that the cluster that is kept continues to be served.
 pub fn for_finish(action: Action, writer: Side) -> Action {
     let mut action = action;
@@ -166,12 +172,14 @@ impl Sources<'_> {
         Ok(slots.iter().map(|slot| slot.lsn).max().unwrap_or_default())
     }
 
-    /// The position from which subscriptions replicate. A snapshot is later than the slots.
+    /// The position from which subscriptions replicate. A snapshot or a restore point is later than the slots.
     fn start_lsn(&self) -> Result<u64, BindError> {
-        if self.step.phase != Phase::Replicate || !self.plan.is_snapshot() {
-            return self.target_lsn();
-        }
-        let source = self.id(Phase::Convert, "find_position", Each::Leader)?;
+        let name = match self.step.phase {
+            Phase::Replicate if self.plan.is_snapshot() => "find_position",
+            Phase::Replicate if self.plan.steps.iter().any(stops_at_restore_point) => "recover_to",
+            _ => return self.target_lsn(),
+        };
+        let source = self.id(Phase::Convert, name, Each::Leader)?;
         match self.output(&source)? {
             Some(OutputKind::Recovered(output)) if output.lsn > 0 => Ok(output.lsn),
             _ => Err(self.error(&source, "the output has no LSN")),

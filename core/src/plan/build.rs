@@ -8,7 +8,7 @@ use pgleap_proto::snapshot::instances::Service;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_proto::{Code, Diagnostic};
 
-use super::commands::remote;
+use super::commands::{pglogical, remote};
 use super::draft::{Draft, reverse_tag};
 use super::subject::Subject;
 use super::table::{After, At, Each, Row, rows};
@@ -261,16 +261,19 @@ fn step(
             .replace("{leader}", &source.unwrap_or(draft.new_leader).name)
     };
     let remote = remote::description(row, draft.cluster.method()).filter(|_| row.is_remote(draft.cluster));
+    let action = row.action.of(draft, subject)?;
+    let comment = pglogical::comment(&action).filter(|_| draft.cluster.uses_pglogical());
     Some(PlannedStep {
         id: row.id(subject.name()),
         phase: row.phase,
         host: host.clone(),
         agent: agent.clone(),
         title: expand(remote.map_or(row.title, |remote| remote.title)),
-        action: row.action.of(draft, subject)?,
-        commands: match remote {
-            Some(remote) => (remote.commands)(draft),
-            None => row.commands.of(draft, subject)?,
+        action,
+        commands: match (remote, comment) {
+            (Some(remote), _) => (remote.commands)(draft),
+            (None, Some(comment)) => vec![comment.to_owned()],
+            (None, None) => row.commands.of(draft, subject)?,
         },
         undo: remote.map_or(row.undo, |remote| remote.undo).map(str::to_owned),
         waits_for: row.waits_for.map(expand),

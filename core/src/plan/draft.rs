@@ -187,7 +187,7 @@ impl Draft<'_> {
 
     /// Whether the slots for reverse replication are failover slots.
     pub fn has_reverse_failover_slots(&self) -> bool {
-        PgVersion(self.cluster.new.version).has(Feature::FailoverSlots)
+        PgVersion(self.cluster.new.version).has(Feature::FailoverSlots) && !self.cluster.uses_pglogical()
     }
 
     /// The database in which the new standbys synchronize those slots. None: they do not.

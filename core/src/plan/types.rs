@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::step::Action;
 use pgleap_proto::step::action::Kind;
 use serde::{Deserialize, Serialize};
@@ -62,6 +63,11 @@ impl Plan {
     /// Whether the new cluster is seeded by logical copy.
     pub fn is_copy(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
+    }
+
+    /// Whether the clusters replicate through pglogical. Such a plan needs storage format 17.
+    pub fn uses_pglogical(&self) -> bool {
+        PgVersion(self.old_major).needs_pglogical()
     }
 
     /// Whether a cluster is remote. Such a plan needs storage format 16.

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::command::Command;
 use super::envelope::Envelope;
 use super::{Rejection, State};
@@ -170,11 +172,11 @@ impl State {
                 Some(Note::new("fleet apply", "", "fleet file", format!("generation {generation}")))
             }
             Command::StartOperation { id, plan, .. } => {
-                let detail = format!("from {} to {}", plan.old_major, plan.new_major);
+                let detail = format!("from {} to {}", PgVersion(plan.old_major), plan.new_major);
                 Some(Note::new("start", &plan.cluster, id, detail))
             }
             Command::StartRehearsal { id, plan, .. } => {
-                let detail = format!("rehearsal from {} to {}", plan.old_major, plan.new_major);
+                let detail = format!("rehearsal from {} to {}", PgVersion(plan.old_major), plan.new_major);
                 Some(Note::new("start", &plan.cluster, id, detail))
             }
             Command::ConvertRehearsal { operation } => of("start", operation, "--from-rehearsal".into()),

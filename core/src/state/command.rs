@@ -455,7 +455,7 @@ impl Command {
             | Command::StartRehearsal { plan, .. }
             | Command::Redirected { plan, .. }
             | Command::Admit { plan, .. }
-                if plan.is_snapshot() =>
+                if plan.is_snapshot() || plan.uses_pglogical() =>
             {
                 19
             }

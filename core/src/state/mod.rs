@@ -47,6 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::agent::AgentIdentity;
 use serde::{Deserialize, Serialize};
 
@@ -244,7 +245,7 @@ impl State {
             message: format!(
                 "{} from {} to {}",
                 labelled(&plan.cluster, rehearsal),
-                plan.old_major,
+                PgVersion(plan.old_major),
                 plan.new_major
             ),
             diagnostic: None,

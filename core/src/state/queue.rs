@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
@@ -374,7 +375,11 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
         by: entry.by.to_owned(),
         step: String::new(),
         kind: "queued".into(),
-        message: format!("{} from {old_major} to {new_major}", labelled(cluster, new.rehearsal)),
+        message: format!(
+            "{} from {} to {new_major}",
+            labelled(cluster, new.rehearsal),
+            PgVersion(*old_major)
+        ),
         diagnostic: None,
     });
     Operation {

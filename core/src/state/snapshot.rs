@@ -71,37 +71,38 @@ impl State {
     /// Writes the whole state to `to`.
     pub fn write_snapshot(&self, to: impl Write) -> Result<(), serde_json::Error> {
         let shares = self.active().any(|operation| !operation.plan.shared_hosts.is_empty());
-        let version = if self.operations.values().any(|operation| operation.plan.is_snapshot()) {
-            SNAPSHOT_VERSION
-        } else if self.operations.values().any(|operation| operation.plan.has_remote()) {
-            WITHOUT_PROVIDERS
-        } else if self.active().any(|operation| operation.traffic.has_changed_limits) {
-            WITHOUT_REMOTE_NODES
-        } else if self.operations.values().any(|operation| operation.plan.needs_format_13()) {
-            WITHOUT_CHANGED_LIMITS
-        } else if self
-            .operations
-            .values()
-            .any(|operation| operation.plan.replaces_members() || !operation.traffic.routes.is_empty())
-        {
-            WITHOUT_SWAPS
-        } else if self.operations.values().any(|operation| operation.plan.is_copy()) {
-            WITHOUT_MEMBERS
-        } else if self.operations.values().any(|operation| operation.plan.needs_format_10()) {
-            WITHOUT_COPIES
-        } else if self.active().any(|operation| operation.plan.has_streams()) {
-            WITHOUT_NEIGHBORS
-        } else if self.active().any(|operation| !operation.traffic.databases.is_empty()) {
-            WITHOUT_STREAMS
-        } else if self.active().any(|operation| operation.traffic.adopted.is_some()) {
-            WITHOUT_DATABASES
-        } else if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {
-            WITHOUT_FAILOVERS
-        } else if shares {
-            WITHOUT_REHEARSALS
-        } else {
-            WITHOUT_SHARED_HOSTS
-        };
+        let version =
+            if self.operations.values().any(|one| one.plan.is_snapshot() || one.plan.uses_pglogical()) {
+                SNAPSHOT_VERSION
+            } else if self.operations.values().any(|operation| operation.plan.has_remote()) {
+                WITHOUT_PROVIDERS
+            } else if self.active().any(|operation| operation.traffic.has_changed_limits) {
+                WITHOUT_REMOTE_NODES
+            } else if self.operations.values().any(|operation| operation.plan.needs_format_13()) {
+                WITHOUT_CHANGED_LIMITS
+            } else if self
+                .operations
+                .values()
+                .any(|operation| operation.plan.replaces_members() || !operation.traffic.routes.is_empty())
+            {
+                WITHOUT_SWAPS
+            } else if self.operations.values().any(|operation| operation.plan.is_copy()) {
+                WITHOUT_MEMBERS
+            } else if self.operations.values().any(|operation| operation.plan.needs_format_10()) {
+                WITHOUT_COPIES
+            } else if self.active().any(|operation| operation.plan.has_streams()) {
+                WITHOUT_NEIGHBORS
+            } else if self.active().any(|operation| !operation.traffic.databases.is_empty()) {
+                WITHOUT_STREAMS
+            } else if self.active().any(|operation| operation.traffic.adopted.is_some()) {
+                WITHOUT_DATABASES
+            } else if self.active().any(|operation| operation.rehearsal || operation.has_adopted()) {
+                WITHOUT_FAILOVERS
+            } else if shares {
+                WITHOUT_REHEARSALS
+            } else {
+                WITHOUT_SHARED_HOSTS
+            };
         serde_json::to_writer(to, &Snapshot { version, state: self })
     }
 

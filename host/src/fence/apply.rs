@@ -3,9 +3,14 @@
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
+use pgleap_common::pg_version::Feature;
 use pgleap_postgres::sql::Session;
+use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
+
+use super::{hba_file_of, probe};
+use crate::pg::hba;
 
 /// A postmaster that does not react within this time is stuck.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,7 +22,8 @@ const HBA_ERRORS: &str = "SELECT 'line ' || line_number || ': ' || error FROM pg
 
 /// Prepares the statements of [`reload`].
 pub(super) async fn ready(session: &Session) -> Result<()> {
-    let all = [LOADED, RELOAD, HBA_ERRORS].map(|sql| session.ready(sql));
+    let errors = session.version().has(Feature::HbaRules).then_some(HBA_ERRORS);
+    let all = Vec::from_iter([LOADED, RELOAD].into_iter().chain(errors).map(|sql| session.ready(sql)));
     try_join_all(all).await.map(drop).with_context(|| "could not prepare to reload the configuration")
 }
 
@@ -35,11 +41,11 @@ pub(super) async fn load_time_us(session: &Session) -> Result<i64> {
 
 /// Makes the server read its files again. Waits until the new rules apply to every connection that the server
 /// accepts from now on.
-pub(super) async fn reload(session: &Session) -> Result<()> {
+pub(super) async fn reload(node: &Node, session: &Session) -> Result<()> {
     // Another reload may be in progress. It signals the children before it reads the rules. So if it
     // read the rules before the file changed, `before` already includes its time.
     ready(session).await?;
-    let (before, ()) = try_join(load_time_us(session), signal_reload(session)).await?;
+    let (before, ()) = try_join(load_time_us(session), signal_reload(node, session)).await?;
     let wait = Wait::quick(RELOAD_TIMEOUT);
     while load_time_us(session).await? <= before {
         if !wait.again().await {
@@ -65,11 +71,15 @@ pub(super) async fn reload(session: &Session) -> Result<()> {
 /// starts afterwards, since the postmaster checks for signals before each one that it accepts (postmaster.c,
 /// `ServerLoop`). A connection that is already queued may still get the old rules. Fails if the file has an
 /// error; the server then keeps the old rules.
-pub(super) async fn signal_reload(session: &Session) -> Result<()> {
+pub(super) async fn signal_reload(node: &Node, session: &Session) -> Result<()> {
     // Prepared statements go out together, and run in this order.
     ready(session).await?;
     let context = || "could not signal the server to reload its configuration";
     let signal = async { session.fetch(RELOAD, &[]).await.with_context(context) };
+    if !session.version().has(Feature::HbaRules) {
+        signal.await?;
+        return Box::pin(probe::confirm(node, session)).await;
+    }
     let (errors, _) = try_join(hba_errors(session), signal).await?;
     match errors.first() {
         None => Ok(()),
@@ -102,9 +112,14 @@ pub(super) async fn hba_errors(session: &Session) -> Result<Vec<String>> {
     if session.is_remote() {
         return Ok(Vec::new());
     }
-    let rows = session
-        .fetch(HBA_ERRORS, &[])
-        .await
-        .with_context(|| "could not check the client authentication file for errors")?;
+    let context = || "could not check the client authentication file for errors";
+    if !session.version().has(Feature::HbaRules) {
+        let ssl =
+            session.fetch_one("SELECT current_setting('ssl')::bool", &[]).await.with_context(context)?;
+        // A fence has only parts of the original's lines, and the server will have to load the original again.
+        let original = hba_file_of(session).await?.original()?;
+        return Ok(hba::errors_before_10(&original, ssl.get(0)));
+    }
+    let rows = session.fetch(HBA_ERRORS, &[]).await.with_context(context)?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_postgres::sql::{Session, TERMINATE};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -83,6 +84,8 @@ impl Activity {
         match self.kind.as_str() {
             "client backend" => self.is_agent(kept) || self.is_own_patroni(kept) || self.is_rewind(kept),
             "walsender" if self.is_slot_reader(kept) => true,
+            // In PostgreSQL 9.6 no walsender can run statements, and no rule can tell logical from physical ones.
+            "walsender" if PgVersion(kept.major).needs_pglogical() => true,
             // A physical walsender names no database, and cannot run statements.
             "walsender" => {
                 !self.is_logging_in() && (self.database.is_empty() || kept.logins.contains(&self.user))
@@ -206,7 +209,15 @@ pub(super) async fn staying(
 
 /// `known` has to be younger than the child: one that is alive but not listed is not known to the server yet.
 fn stays(child: Child, known: &BTreeMap<i32, Activity>, kept: &AllowedClients) -> bool {
-    known.get(&child.pid).map_or_else(|| is_own(&child.title()), |row| row.may_stay(kept, known))
+    match known.get(&child.pid) {
+        // PostgreSQL 9.6 shows an extension's worker without an application name just as it shows autovacuum.
+        Some(row) if row.kind == "autovacuum worker" && PgVersion(kept.major).needs_pglogical() => {
+            let title = child.title();
+            !title.contains(": bgworker: ") || is_own(&title)
+        }
+        Some(row) => row.may_stay(kept, known),
+        None => is_own(&child.title()),
+    }
 }
 
 /// Terminates those of the postmaster's children that may not stay, and waits until they are gone. Returns
@@ -286,11 +297,24 @@ fn not_terminated(left: &[Child], known: &BTreeMap<i32, Activity>, limit: Durati
     .with_evidence(processes)
 }
 
+/// How the titles begin of the processes that PostgreSQL 9.6 names differently, or that show their activity.
+const TITLES_BEFORE_10: [&str; 4] =
+    ["startup process   ", "wal receiver process   ", "wal writer process   ", "writer process   "];
+
+/// Whether this is the name of one of pglogical's workers. They are not listed while they start and exit.
+fn is_pglogical(name: &str) -> bool {
+    let kind = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == ':' || c == ' ');
+    matches!(kind, "pglogical supervisor" | "pglogical manager" | "pglogical apply")
+}
+
 /// Recognizes the server's own processes that are not in `pg_stat_activity` by their titles: "postgres:
 /// [cluster name: ]what".
 fn is_own(title: &str) -> bool {
     let Some(title) = title.strip_prefix("postgres: ") else { return false };
     let what = title.rsplit_once(": ").map_or(title, |(_, what)| what);
+    if is_pglogical(what) || TITLES_BEFORE_10.iter().any(|begin| format!("{what}   ").starts_with(begin)) {
+        return true;
+    }
     // Version 10 has "archiver process   last was".
     let what = Vec::from_iter(what.split_whitespace().filter(|word| *word != "process")).join(" ");
     SERVER_BACKEND_TYPES.contains(&what.as_str())
@@ -362,6 +386,19 @@ mod tests {
         assert!(is_own("postgres: archiver last was 000000010000000000000001"));
         assert!(is_own("postgres: stats collector process   "), "PostgreSQL 10");
         assert!(is_own("postgres: archiver process   last was 000000010000000000000001"), "PostgreSQL 10");
+        for title in [
+            "writer process",
+            "wal writer process",
+            "autovacuum launcher process",
+            "startup process   recovering 000000010000000000000001",
+            "wal receiver process   streaming 0/3000060",
+            "bgworker: pglogical supervisor",
+            "main: bgworker: pglogical apply 16384:2875150205",
+        ] {
+            assert!(is_own(&format!("postgres: {title}")), "PostgreSQL 9.6: {title}");
+        }
+        assert!(!is_own("postgres: pglogical apply 10.0.0.1(4711) authentication"));
+        assert!(!is_own("postgres: writer process [local] authentication"));
         assert!(!is_own("postgres: app app 10.0.0.1(4711) authentication"));
         assert!(!is_own("postgres: logger db [local] authentication"));
         assert!(!is_own("/usr/lib/postgresql/15/bin/postgres -D /data"), "forked, and not named yet");

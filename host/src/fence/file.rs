@@ -302,7 +302,7 @@ pub(super) fn marked(operation: &str, lines: &str) -> String {
     format!("{MARK}{operation} {}: {ADVICE}\n{lines}", digest(lines.as_bytes()))
 }
 
-fn digest(lines: &[u8]) -> String {
+pub(super) fn digest(lines: &[u8]) -> String {
     blake3::hash(lines).to_hex().as_str().chars().take(32).collect()
 }
 

@@ -23,6 +23,7 @@ mod node_lock;
 mod own_patroni;
 pub mod pause_window;
 mod prepared;
+mod probe;
 mod read_only;
 pub mod remote;
 pub mod rewind;
@@ -34,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join3, try_join4};
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_postgres::Server;
 use pgleap_proto::node::Node;
 
@@ -272,6 +274,7 @@ async fn prepare_with(
         .map_err(|refused| refused.diagnostic())
         .with_context(cannot)
         .with_code(Code::CannotFence)?;
+    let lines = if PgVersion(node.major).has(Feature::HbaRules) { lines } else { probe::identified(&lines) };
     let text = file::marked(operation, &lines);
     Ok(LocalFence {
         node: node.clone(),
@@ -326,8 +329,8 @@ impl LocalFence {
         };
         let notes = self.put()?;
         // Both locks come before any session is terminated, so that they bind every later session.
-        try_join(apply::reload(session), read_only::close(session, &self.operation, &self.kept.rewind))
-            .await?;
+        let close = read_only::close(session, &self.operation, &self.kept.rewind);
+        try_join(apply::reload(&self.node, session), close).await?;
         let mut all = self.bystanders.children(pid)?;
         all.retain(|child| !spared.contains(&child.pid));
         let terminated = children::evict(session, all, &self.kept, limit).await?;
@@ -350,7 +353,7 @@ impl LocalFence {
         // Opens the databases first, because clients may write as soon as they connect.
         read_only::open(session, &self.operation).await?;
         let notes = self.file.restore()?;
-        apply::signal_reload(session).await?;
+        apply::signal_reload(&self.node, session).await?;
         Ok(notes)
     }
 }
@@ -372,7 +375,7 @@ pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
     let session = startup::connect(node).await?;
     read_only::open(&session, operation).await?;
     let notes = file.restore()?;
-    apply::reload(&session).await?;
+    apply::reload(node, &session).await?;
     Ok(notes)
 }
 

@@ -139,7 +139,7 @@ pub async fn admit(config: &AgentConfig, operation: &str, node: &Node, addresses
     if rewind != before.rewind || !fence.is_put()? || state.loaded == Some(false) {
         tracing::info!(node = node.name, operation, ?rewind, "changing what the fence admits for a rewind");
         fence.put()?;
-        apply::reload(&session).await?;
+        apply::reload(node, &session).await?;
         fence.persist_guard()?;
     }
     read_only::close(&session, operation, &rewind).await?;

@@ -331,7 +331,7 @@ impl Watch {
         // A stopped server reads the fence when it starts.
         let ServerState::Running { pid } = ctl::state(node).await? else { return Ok(()) };
         let session = sql::connect_any(node).await?;
-        apply::reload(&session).await?;
+        apply::reload(node, &session).await?;
         let terminated =
             children::evict(&session, processes::children(pid)?, &self.fence.kept, TERMINATE_TIMEOUT).await?;
         if terminated > 0 {

@@ -143,8 +143,8 @@ impl Progress {
     /// Whether there was progress since the last call.
     async fn observe(&mut self, node: &Node) -> bool {
         let data_dir = Path::new(&node.data_dir);
-        let files = ["global/pg_control", "pg_wal"]
-            .map(|name| std::fs::metadata(data_dir.join(name)).and_then(|metadata| metadata.modified()).ok());
+        let files = [data_dir.join("global/pg_control"), pgleap_postgres::LocalHost::wal_dir_in(data_dir)]
+            .map(|path| std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok());
         let replayed = match sql::connect_any(node).await {
             Ok(session) => standby::receiver(&session).await.unwrap_or_default().replayed,
             Err(_) => self.replayed,

@@ -251,6 +251,15 @@ fn failure_before_exit(entries: &[Entry], oid: u32) -> Option<&Entry> {
     entries[..at].last().filter(|entry| entry.is_failure())
 }
 
+/// The same for pglogical, whose worker logs its own exit in between. Its detail would show the row.
+fn pglogical_failure(entries: &[Entry], oid: u32) -> Option<Entry> {
+    let exit = format!("pglogical apply {oid}:{oid}");
+    let at = entries.iter().rposition(|entry| entry.mentions(&exit) && entry.mentions("(PID "))?;
+    let mut failure = entries[..at].iter().rev().take(3).find(|entry| entry.is_failure())?.clone();
+    failure.parts.retain(|(_, text)| !text.contains(" tuple {"));
+    Some(failure)
+}
+
 fn count(counts: Option<&Value>, key: &str) -> u64 {
     counts.and_then(|counts| counts.get(key)).and_then(Value::as_u64).unwrap_or(0)
 }
@@ -301,9 +310,8 @@ impl Log {
             entry.mentions_word(&origin) || entry.mentions_word(slot) || upstream()
         };
         let entries = self.entries().await;
-        failure_before_exit(entries, oid)
-            .or(entries.iter().filter(|entry| entry.is_failure()).rfind(about))
-            .cloned()
+        let named = || entries.iter().filter(|entry| entry.is_failure()).rfind(about);
+        pglogical_failure(entries, oid).or_else(|| failure_before_exit(entries, oid).or_else(named).cloned())
     }
 
     async fn tables_in_conflict(&mut self, oid: u32, kind: &str) -> BTreeSet<String> {

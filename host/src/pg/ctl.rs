@@ -136,7 +136,9 @@ impl PgCtl {
             options.push(format!("config_file={}", self.node.config_file));
         }
         for (name, value) in super::recovery_conf::set_overrides(&self.node, settings)? {
-            options.push(format!("{name}={value}"));
+            if name != "max_logical_replication_workers" || !PgVersion(self.node.major).needs_pglogical() {
+                options.push(format!("{name}={value}"));
+            }
         }
         for (name, value) in log.settings(&self.node, settings).await {
             options.push(format!("{name}={value}"));
@@ -151,6 +153,10 @@ impl PgCtl {
         }
         let file = log.file.to_string_lossy().into_owned();
         let mut start = self.ctl("start").args(["-w", "-s", "-t", seconds, "-l", &file]);
+        // pg_ctl of 9.6 waits by logging in. A rejected login in the log would be taken for that of the WAL receiver.
+        if PgVersion(self.node.major).needs_pglogical() {
+            start = start.env("PGUSER", &self.node.superuser);
+        }
         if self.is_binary_upgrade {
             start = start.args(["-o", "-b"]);
         }

@@ -5,6 +5,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::PgVersion;
+use pgleap_postgres::LocalHost;
 use pgleap_proto::node::Node;
 use pgleap_system::config::AgentConfig;
 
@@ -31,7 +33,7 @@ pub fn is_being_removed(node: &Node) -> bool {
 
 /// The node's subdirectories in a tablespace, which other major versions may share.
 pub fn in_tablespace(node: &Node, location: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut found, prefix) = (entries(location)?, format!("PG_{}_", node.major));
+    let (mut found, prefix) = (entries(location)?, format!("PG_{}_", PgVersion(node.major)));
     found.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix)));
     Ok(found)
 }
@@ -56,7 +58,8 @@ fn link_target(link: &Path) -> Option<PathBuf> {
 /// The node's files outside its data directory.
 fn linked(node: &Node) -> io::Result<Vec<PathBuf>> {
     let data_dir = Path::new(&node.data_dir);
-    let mut found = link_target(&data_dir.join("pg_wal")).map_or(Ok(Vec::new()), |wal| entries(&wal))?;
+    let mut found =
+        link_target(&LocalHost::wal_dir_in(data_dir)).map_or(Ok(Vec::new()), |wal| entries(&wal))?;
     found.retain(|path| is_wal(path));
     for location in entries(&data_dir.join("pg_tblspc"))?.iter().filter_map(|link| link_target(link)) {
         found.extend(in_tablespace(node, &location)?);
@@ -81,7 +84,7 @@ pub fn shared_path(node: &Node, kept: &Node) -> io::Result<Option<PathBuf>> {
     };
     let removed = linked(node)?.into_iter().chain([PathBuf::from(&node.data_dir)]);
     let removed = removed.map(|path| resolved(&path)).collect::<io::Result<BTreeSet<_>>>()?;
-    let inside = entries(&Path::new(&kept.data_dir).join("pg_wal"))?;
+    let inside = entries(&LocalHost::of(kept).wal_dir())?;
     let named = [&kept.data_dir, &kept.config_file].map(PathBuf::from);
     for needed in named.into_iter().chain(linked(kept)?).chain(inside) {
         for directory in needed.ancestors() {

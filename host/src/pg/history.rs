@@ -8,6 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_postgres::LocalHost;
 use pgleap_postgres::wire::Wire;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -44,6 +45,14 @@ impl Fork {
         // Between the last replayed record and the first one left out there are only page headers.
         Ok(())
     }
+
+    /// Whether recovery stopped at a restore point of this name. `switch` is then the end of its record.
+    pub fn check_stopped_at_restore_point(&self, name: &str) -> std::result::Result<(), String> {
+        if self.reason == format!("at restore point \"{name}\"") {
+            return Ok(());
+        }
+        Err(format!("it was promoted for another reason: \"{}\"", self.reason))
+    }
 }
 
 /// How timeline `timeline` of a data directory began.
@@ -75,7 +84,7 @@ pub async fn of_server(node: &Node, database: &str, timeline: u32) -> Result<Vec
 }
 
 fn path(data_dir: &Path, timeline: u32) -> PathBuf {
-    data_dir.join(format!("pg_wal/{timeline:08X}.history"))
+    LocalHost::wal_dir_in(data_dir).join(format!("{timeline:08X}.history"))
 }
 
 fn parse(text: &str) -> Vec<Fork> {
@@ -107,6 +116,13 @@ mod tests {
             Fork { parent: 2, switch: Lsn(0x3498_0048), reason: "before LSN 0/34980048".into() }
         );
         assert!(parse("# nothing\n").is_empty());
+    }
+
+    #[test]
+    fn only_the_named_restore_point_passes() {
+        let fork = fork("1\t0/3000\tat restore point \"p1\"\n");
+        assert_eq!(fork.check_stopped_at_restore_point("p1"), Ok(()));
+        assert!(fork.check_stopped_at_restore_point("p").is_err());
     }
 
     #[test]

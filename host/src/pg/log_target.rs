@@ -12,6 +12,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, access};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::node::Node;
 
 use super::settings;
@@ -53,7 +54,7 @@ pub fn written_by(pid: i32) -> Option<PathBuf> {
 fn within(directory: &Path, node: &Node) -> LogTarget {
     if access(directory, AccessFlags::W_OK | AccessFlags::X_OK).is_ok() {
         // Uses the names of pg_createcluster.
-        let file = directory.join(format!("postgresql-{}-{}.log", node.major, node.name));
+        let file = directory.join(format!("postgresql-{}-{}.log", PgVersion(node.major), node.name));
         return LogTarget { file, rotated: true };
     }
     LogTarget { file: Path::new(&node.data_dir).join(START_LOG), rotated: false }

@@ -36,7 +36,13 @@ const SEE_LOG: &str = "Fix the cause that the standby's log reports, then retry.
 /// The connection string of a standby. It contains the node's name, so that the upstream shows which standby
 /// it is.
 pub fn primary_conninfo(node: &Node, upstream: &Conninfo) -> String {
-    conninfo(upstream, None, &node.name)
+    conninfo(&upstream::for_libpq(node, upstream).1, None, &node.name)
+}
+
+/// Starts a standby with the environment in which it can log in to its upstream. See [`ctl::ProcessManager::launch`].
+pub async fn launch(node: &Node, upstream: &Conninfo, settings: &[(&str, &str)]) -> Result<()> {
+    let manager = ctl::manager(&upstream::for_libpq(node, upstream).0);
+    manager.launch(settings).await
 }
 
 /// Writes the settings that belong to one node, so that a stopped copy does not behave like its original.

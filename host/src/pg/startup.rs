@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_system::error::Result;
@@ -34,7 +35,7 @@ impl Startup {
 /// The title of the startup process and its open files. `update_process_title` may be off, and no WAL file is open
 /// while `restore_command` runs.
 fn activity(node: &Node) -> Option<Vec<String>> {
-    let children = processes::children(starting_postmaster(node)?).ok()?;
+    let children = processes::children(starting_postmaster(node).or_else(|| without_status(node))?).ok()?;
     let process = children.iter().find(|child| child.title().split(' ').any(|word| word == "startup"))?;
     let descriptors = std::fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
     let files = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok());
@@ -47,6 +48,15 @@ fn starting_postmaster(node: &Node) -> Option<i32> {
     // With hot_standby = off, it is "standby", and no progress would end the wait.
     text.lines().nth(STATUS_LINE).filter(|status| status.trim() == "starting")?;
     text.lines().next()?.parse().ok()
+}
+
+/// PostgreSQL 9.6 records no status. A standby counts as starting until it has a WAL receiver.
+fn without_status(node: &Node) -> Option<i32> {
+    let file =
+        PgVersion(node.major).needs_pglogical().then(|| Path::new(&node.data_dir).join("postmaster.pid"))?;
+    let pid: i32 = std::fs::read_to_string(file).ok()?.lines().next()?.parse().ok()?;
+    let children = processes::children(pid).ok()?;
+    children.iter().all(|child| !child.title().contains("wal receiver")).then_some(pid)
 }
 
 /// Does not try while the server is starting. It would log each attempt for hours, and so bury the cause of a failure.

@@ -94,7 +94,11 @@ pub const HEARTBEAT: Spec = every("heartbeat", 250, PRIMARIES);
 pub const LOST_SLOTS: Spec = outside_pause("lost-slots", 1_000, &[Publisher]);
 pub const MIGRATION: Spec =
     Spec { code: Code::MigrationDelayed, is_optional: true, ..outside_pause("migration", 10_000, PRIMARIES) };
-pub const DDL_UPKEEP: Spec = Spec { is_long: true, ..outside_pause("ddl-upkeep", 10_000, ALL_PRIMARIES) };
+pub const DDL_UPKEEP: Spec = Spec {
+    is_long: true,
+    needs: &[Capability::Publications],
+    ..outside_pause("ddl-upkeep", 10_000, ALL_PRIMARIES)
+};
 pub const LIST_DDL: Spec = every("list-ddl", 3_000, REPORTERS);
 pub const GLOBALS: Spec = outside_pause("globals", 1_000, REPORTERS);
 pub const DEFERRED_DDL: Spec = Spec { is_long: true, ..every("deferred-ddl", 500, SUBSCRIBERS) };

@@ -1,5 +1,6 @@
 //! Decides what a change by `ALTER SYSTEM` on the publisher means for the subscriber, and applies it.
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_postgres::setting_syntax;
 use pgleap_postgres::sql::Session;
 use pgleap_system::error::{Result, WithContext};
@@ -113,7 +114,7 @@ fn decide(change: &Change, own: &LocalSetting, major: u32) -> Decision {
         return Decision::Notice("each cluster has its own value".to_owned());
     }
     if own.context.is_none() && !name.contains('.') {
-        return Decision::Notice(format!("PostgreSQL {major} has no such setting"));
+        return Decision::Notice(format!("PostgreSQL {} has no such setting", PgVersion(major)));
     }
     if own.context.as_deref() == Some("postmaster") {
         // The operator may have made the same change in another file.

@@ -6,6 +6,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::node::Node;
 use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -122,7 +123,7 @@ fn put(path: &Path, text: &str) -> Result<()> {
 fn debian_start(node: &Node) -> Option<PathBuf> {
     let directory = directory(node);
     let major = directory.parent()?;
-    let is_one = major.file_name()? == node.major.to_string().as_str()
+    let is_one = major.file_name()? == PgVersion(node.major).to_string().as_str()
         && major.parent()?.file_name()? == "postgresql"
         && Path::new(&node.config_file).file_name()? == "postgresql.conf";
     is_one.then(|| directory.join("start.conf"))

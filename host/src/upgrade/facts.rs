@@ -59,8 +59,9 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
     } else {
         sql::connect(seed, "template1").await?
     };
-    let context =
-        || format!("could not read the properties of node {} (PostgreSQL {})", seed.name, seed.major);
+    let context = || {
+        format!("could not read the properties of node {} (PostgreSQL {})", seed.name, PgVersion(seed.major))
+    };
     // The session's own settings would hide those of the files.
     session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(context)?;
     let locale = match PgVersion(seed.major) {

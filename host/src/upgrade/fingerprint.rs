@@ -20,8 +20,7 @@ use crate::pg::program;
 const CATALOGS: &str = "
     SELECT pg_catalog.json_build_object(
         'hidden', NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user)
-                  AND (EXISTS (SELECT FROM pg_catalog.pg_user_mapping)
-                       OR EXISTS (SELECT FROM pg_catalog.pg_subscription)),
+                  AND (EXISTS (SELECT FROM pg_catalog.pg_user_mapping) OR $1),
         'rows', pg_catalog.string_agg(relname || ' ' || pg_catalog.query_to_xml(pg_catalog.format(
             $$SELECT count(*) AS n, sum(@hash(xmin::text || ctid::text)) AS h
               FROM pg_catalog.%I$$, relname), true, true, '')::text, '' ORDER BY relname))
@@ -59,7 +58,9 @@ pub async fn of(subject: Subject<'_>, jobs: usize) -> Result<Option<String>> {
         hash.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     };
     [version.as_str(), &node.bin_dir, libraries].into_iter().for_each(&mut add);
-    let catalogs = &PgVersion::OLDEST_SOURCE.sql(CATALOGS);
+    let subscriptions =
+        if node.pglogical { "false" } else { "EXISTS (SELECT FROM pg_catalog.pg_subscription)" };
+    let catalogs = &PgVersion::OLDEST_SOURCE.sql(&CATALOGS.replace("$1", subscriptions));
     let queries = databases.iter().cloned().map(|database| async move {
         psql(node, upstream, Kind::Sql(&database), &[catalogs])?
             .run()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::node::Node;
 use pgleap_system::context::Context;
 use pgleap_system::durable;
@@ -57,7 +58,7 @@ pub async fn adopt(cx: &Context, node: &Node, old: &Node, is_alone: bool) -> Res
     settings.push(("unix_socket_directories", if is_listed { sockets } else { node.socket_dir.clone() }));
     if node.patroni.is_none() {
         let name = configured(old, "cluster_name").await.unwrap_or_default();
-        let is_usual = debian_name(old).is_some_and(|own| name == format!("{}/{own}", old.major));
+        let is_usual = debian_name(old).is_some_and(|own| name == format!("{}/{own}", PgVersion(old.major)));
         let usual = debian_name(node).filter(|_| is_usual).map(|own| format!("{}/{own}", node.major));
         settings.extend([("port", old.port.to_string()), ("cluster_name", usual.unwrap_or(name))]);
         for name in WORKERS.into_iter().filter(|_| is_alone) {

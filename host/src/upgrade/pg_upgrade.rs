@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_proto::node::Node;
 use pgleap_system::context::Context;
@@ -23,6 +24,8 @@ use crate::pg::ctl::{self, ServerState, StopMode};
 /// text passes through two shells (`start_postmaster` in pg_upgrade/server.c, then pg_ctl).
 const OLD_SERVER_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names= -c max_logical_replication_workers=0 \
                      -c cron.launch_active_jobs=off";
+/// The part of them that PostgreSQL 9.6 lacks.
+const NO_WORKERS: &str = " -c max_logical_replication_workers=0";
 
 /// Maximum length of the quoted text of a failed check. The evidence has the rest.
 const MAX_CHECK_FAILURE_CHARS: usize = 400;
@@ -58,7 +61,10 @@ pub fn command(
     if mode == Mode::CheckLive {
         program = program.args(["--check", "--old-port", &seed.port.to_string()]);
     }
-    let old_options = format!("{OLD_SERVER_OPTIONS}{}", config_file(seed)?);
+    let mut old_options = format!("{OLD_SERVER_OPTIONS}{}", config_file(seed)?);
+    if PgVersion(seed.major).needs_pglogical() {
+        old_options = old_options.replace(NO_WORKERS, "");
+    }
     program = program.args(["--old-options", &old_options]);
     let new_options = format!("-c archive_mode=off -c synchronous_standby_names={}", config_file(node)?);
     program = program.args(["--new-options", &new_options]);

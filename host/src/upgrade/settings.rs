@@ -86,10 +86,10 @@ pub fn translate(input: &Input<'_>) -> Translation {
             let segments: u64 = value.trim().parse().unwrap_or(0);
             value = format!("{}MB", segments * input.wal_segment_size / (1024 * 1024));
         }
-        // 14 removed the Boolean values; "on" meant MD5 (release notes of 14).
+        // 14 removed the Boolean values; all of them have meant MD5 since 10.
         if name == "password_encryption"
             && PgVersion(input.major).has(Feature::NamedPasswordEncryption)
-            && ["on", "true", "yes", "1"].contains(&value.as_str())
+            && ["on", "true", "yes", "1", "off", "false", "no", "0"].contains(&value.as_str())
         {
             value = "md5".to_owned();
         }

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{self, Evidence};
 use pgleap_system::error::{Result, WithContext};
@@ -29,7 +30,7 @@ pub fn locations(data_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 
 /// The directories of that major in those tablespaces.
 pub fn of_major(locations: &[(String, PathBuf)], major: u32) -> Result<Vec<PathBuf>> {
-    let prefix = format!("PG_{major}_");
+    let prefix = format!("PG_{}_", PgVersion(major));
     let mut found = Vec::new();
     for (_, location) in locations {
         for entry in std::fs::read_dir(location)

@@ -13,8 +13,8 @@ use tokio_postgres::Row;
 use super::refusals;
 use crate::extensions::content_of_extensions;
 use crate::hazards::{
-    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, NO_REPLICA_IDENTITY, REPLICA_TRIGGERS, UNLOGGED,
-    UNQUALIFIED_FUNCTIONS,
+    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
+    unreplicable_tables,
 };
 use crate::sql::Session;
 use crate::{collations, large_objects, neighbors, unlogged};
@@ -93,8 +93,11 @@ pub(super) async fn fill(
         .with_context(|| "could not list unlogged tables")?;
     facts.unlogged_tables = unlogged.iter().map(|row| row.get(0)).collect();
     facts.unlogged_tables_are_empty = unlogged.iter().all(|row| row.get(1));
-    facts.copies_large_objects = large_objects::are_within_limits(&session).await?;
-    facts.copies_unlogged_tables = unlogged::list_as(&session, is_superuser).await?.1 <= MAX_UNLOGGED_BYTES;
+    if !session.uses_pglogical() {
+        facts.copies_large_objects = large_objects::are_within_limits(&session).await?;
+        facts.copies_unlogged_tables =
+            unlogged::list_as(&session, is_superuser).await?.1 <= MAX_UNLOGGED_BYTES;
+    }
     if !for_switchover {
         add_prerequisites(&session, facts).await?;
     }
@@ -113,7 +116,7 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
         let left_out = names(session, super::remote::PROVIDER_EXTENSIONS).await?;
         facts.extensions.retain(|extension| !left_out.contains(&extension.name));
     }
-    (facts.no_replica_identity, facts.cures) = with_fixes(session, NO_REPLICA_IDENTITY).await?;
+    (facts.no_replica_identity, facts.cures) = with_fixes(session, unreplicable_tables(session)).await?;
     facts.unlogged_references = names(session, UNLOGGED_REFERENCES).await?;
     facts.forced_row_security = names(session, FORCED_ROW_SECURITY).await?;
     facts.row_security = names(session, ROW_SECURITY).await?;
@@ -136,9 +139,12 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     (facts.overflowing_keys, facts.unreadable_sequences) = crate::ranges::overflowing(session).await?;
     facts.overflowing_keys.truncate(MAX_LISTED);
     facts.collations = collations(session).await?;
-    facts.publications = names(session, PUBLICATIONS).await?;
     facts.refusals = refusals::find(session, session.version().0).await?;
     facts.text_search_files = names(session, TEXT_SEARCH_FILES).await?;
+    if session.uses_pglogical() {
+        return Ok(());
+    }
+    facts.publications = names(session, PUBLICATIONS).await?;
     facts.subscriptions = names(session, SUBSCRIPTIONS).await?;
     let (publications, fixes) = with_fixes(session, ALL_TABLES_PUBLICATIONS).await?;
     facts.all_tables_publications = publications;
@@ -248,7 +254,7 @@ refused AS (
   WHERE n.nspname = 'pg_catalog' AND (t.typname IN
       ('regcollation', 'regconfig', 'regdictionary', 'regnamespace', 'regoper', 'regoperator', 'regproc', \
         'regprocedure')
-      OR t.typname IN ('abstime', 'reltime', 'tinterval') OR t.typname = 'aclitem' \
+      OR t.typname IN ('abstime', 'reltime', 'tinterval', 'unknown') OR t.typname = 'aclitem' \
       AND current_setting('server_version_num')::int < 160000)
     OR t.oid = 'information_schema.sql_identifier'::regtype AND t.typbasetype <> 'name'::regtype
     OR t.typtype = 'c' AND (t.oid < 16384 OR n.nspname = 'information_schema')

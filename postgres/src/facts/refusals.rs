@@ -15,7 +15,13 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 12] = [
+const QUERIES: [Query; 13] = [
+    Query {
+        name: "hash-indexes",
+        below: 10,
+        sql: "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_am m ON m.oid = c.relam \
+            WHERE m.amname = 'hash' AND c.relpersistence <> 't' ORDER BY 1",
+    },
 Query { name: "oid-tables", below: 12, sql: "SELECT oid::regclass::text FROM pg_class \
     WHERE relhasoids AND oid >= 16384 AND relpersistence <> 't' ORDER BY 1" },
 Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute \

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use pgleap_common::pg_version::{Feature, Substitute, substitute};
 use pgleap_proto::traffic::ValueRange;
 use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::{Result, WithContext};
@@ -28,6 +29,20 @@ const INDEXED: &str = "SELECT * FROM ranges WHERE relkind = 'r' AND (relation, a
       JOIN pg_am m ON m.oid = opcmethod \
     WHERE amname = 'btree' AND opcdefault AND indisvalid AND indpred IS NULL)";
 
+/// Replaces `pg_sequence` in version 9.6, where reading the limits would lock all sequences at once.
+const UNBOUNDED: &str = "SELECT oid AS seqrelid, '-9223372036854775808'::int8 AS seqmin, \
+    9223372036854775807 AS seqmax, 1 AS seqincrement, false AS seqcycle FROM pg_class WHERE relkind = 'S'";
+
+const LAST_VALUES: &str = "SELECT id, CASE WHEN may_read THEN pg_sequence_last_value(id) END, may_read IS FALSE \
+    FROM unnest($1::oid[]) AS id, has_sequence_privilege(id, 'SELECT, USAGE') AS may_read";
+
+/// Writes the same query for version 9.6. `pg_sequence_parameters` locks each sequence, so that no view can replace it.
+const QUERY_OF_RELATIONS: &str = "SELECT coalesce(string_agg(CASE \
+      WHEN NOT (has_sequence_privilege(oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE')) \
+      THEN format('SELECT %s::oid, NULL::int8, true', oid) WHEN (pg_sequence_parameters(oid)).increment <> 0 \
+      THEN format('SELECT %s::oid, CASE WHEN is_called THEN last_value END, false FROM %s', oid, oid::regclass) END, \
+      ' UNION ALL '), 'SELECT WHERE false') FROM pg_class WHERE oid = ANY ($1::oid[])";
+
 const INDEX_SETTINGS: &str =
     "SET LOCAL enable_seqscan = off; SET LOCAL lock_timeout = '100ms'; SET LOCAL statement_timeout = '10s'";
 
@@ -36,7 +51,11 @@ const CONCURRENT_DDL: [SqlState; 3] =
     [SqlState::LOCK_NOT_AVAILABLE, SqlState::UNDEFINED_TABLE, SqlState::UNDEFINED_COLUMN];
 
 async fn query(session: &Session, select: &str) -> Result<Vec<Row>> {
-    let rows = session.query(&format!("{}{select}", include_str!("ranges.sql")), &[]).await;
+    let mut sql = session.expand(include_str!("ranges.sql")) + select;
+    if !session.version().has(Feature::SequenceCatalog) {
+        sql = substitute(&sql, |name| (name == "pg_sequence").then(|| Substitute::Query(UNBOUNDED.into())));
+    }
+    let rows = session.query(&sql, &[]).await;
     rows.with_context(|| "could not read the ranges of sequences and columns")
 }
 
@@ -70,8 +89,11 @@ pub fn percent(range: &ValueRange, value: i64, end: i64) -> i128 {
     (value * 100).checked_div(end).unwrap_or_default()
 }
 
-/// The ranges of all sequences and numeric columns.
+/// The ranges of all sequences and numeric columns. With pglogical there are none to compare, because DDL is refused.
 pub async fn allowed(session: &Session) -> Result<Vec<ValueRange>> {
+    if session.uses_pglogical() {
+        return Ok(Vec::new());
+    }
     Ok(query(session, "TABLE ranges").await?.iter().map(from_row).collect())
 }
 
@@ -82,15 +104,26 @@ pub async fn digest(session: &Session) -> Result<i64> {
     Ok(query(session, select).await?.first().map_or(0, |row| row.get(0)))
 }
 
+async fn read_batch(session: &Session, sequences: &[u32]) -> Result<Vec<Row>, Error> {
+    if session.version().has(Feature::SequenceCatalog) {
+        return session.query(LAST_VALUES, &[&sequences]).await;
+    }
+    session.batch_execute("BEGIN").await?;
+    let rows = match session.query_one(QUERY_OF_RELATIONS, &[&sequences]).await {
+        Ok(row) => session.query(&row.get::<_, String>(0), &[]).await,
+        Err(error) => Err(error),
+    };
+    session.batch_execute("ROLLBACK").await?;
+    rows
+}
+
 /// The last values of the sequences in these rows of [`FED`], and the number of those that the role may not read.
 async fn last_values(session: &Session, fed: &[Row]) -> Result<(HashMap<u32, i64>, u64)> {
-    let sql = "SELECT id, CASE WHEN may_read THEN pg_sequence_last_value(id) END, may_read IS FALSE \
-        FROM unnest($1::oid[]) AS id, has_sequence_privilege(id, 'SELECT, USAGE') AS may_read";
     let sequences: BTreeSet<u32> = fed.iter().map(|row| row.get("sequence")).collect();
     let (mut values, mut unreadable) = (HashMap::new(), 0);
     for batch in Vec::from_iter(sequences).chunks(BATCH_SIZE) {
         let read =
-            || async { session.query(sql, &[&batch]).await.with_context(|| "could not read the sequences") };
+            || async { read_batch(session, batch).await.with_context(|| "could not read the sequences") };
         for row in despite_ddl(read).await? {
             values.extend(row.get::<_, Option<i64>>(1).map(|value| (row.get::<_, u32>(0), value)));
             unreadable += u64::from(row.get::<_, bool>(2));

@@ -21,7 +21,8 @@ WITH RECURSIVE types(id, base, modifier) AS (
     ) AS b(maximum)
   WHERE attrelid >= 16384 AND attnum > 0
 ), ranges AS (
-  SELECT nspname::text, relname::text, attname, minimum, maximum, relation, attnum, relkind, relispartition
+  SELECT nspname::text, relname::text, attname, minimum, maximum, relation, attnum, relkind,
+    @relispartition(c) AS relispartition
   FROM bounds JOIN pg_class c ON c.oid = relation JOIN pg_namespace n ON n.oid = relnamespace
   WHERE (attnum = 0 OR relkind IN ('r', 'p')) AND nspname !~ '^(pg_|pgleap_|information_schema$)'
 ), fed(sequence, relation, attnum) AS (

@@ -28,7 +28,8 @@ pub(super) const GIVE_TEMPORARY: &str = include_str!("give_temporary.sql");
 pub(super) const REVOKE_GRANTS: &str = "DECLARE holder regrole; BEGIN \
     FOR holder IN SELECT DISTINCT grantee FROM pg_proc, aclexplode(nullif(proacl, '{}')) \
       WHERE oid = to_regproc(name) AND grantee NOT IN (0, 10) \
-    LOOP EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', name, holder); END LOOP; END";
+    LOOP EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', to_regproc(name)::regprocedure, holder); \
+    END LOOP; END";
 
 /// An expression for the `CREATE FUNCTION` statement. `owner` is an expression for the OID of the role to which the
 /// caller gives the function. No argument may contain a user's text.

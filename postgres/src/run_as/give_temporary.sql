@@ -1,7 +1,7 @@
 -- Gives the temporary function in the variable `name` to the role in `owner`. Unless a superuser does that, the role
 -- needs the TEMPORARY privilege. No other session sees the grant.
 IF current_setting('is_superuser')::boolean OR has_database_privilege(owner, current_database(), 'TEMPORARY') THEN
-  EXECUTE format('ALTER FUNCTION %s OWNER TO %s', name, owner::regrole);
+  EXECUTE format('ALTER FUNCTION %s(text, text[]) OWNER TO %s', name, owner::regrole);
 ELSE
   -- Concurrent grants would fail.
   PERFORM pg_advisory_xact_lock(hashtext('pgleap grant'));

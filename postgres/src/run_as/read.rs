@@ -46,13 +46,13 @@ pub fn create_function(name: &str, owner: &str) -> String {
          IF NOT is_superuser THEN \
            IF (SELECT proowner = owner AND prosecdef AND proconfig IS NULL FROM pg_proc WHERE oid = to_regproc(name)) \
            THEN RETURN; END IF; \
-           DROP FUNCTION IF EXISTS pg_temp.{name}; \
+           DROP FUNCTION IF EXISTS pg_temp.{name}(text, text[]); \
          END IF; \
          IF to_regproc(name) IS NULL THEN {create}; END IF; \
          {REVOKE_GRANTS}; \
          IF is_superuser THEN {GIVE_FUNCTION}; RETURN; END IF; \
-         REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; {GIVE_TEMPORARY}; \
-         GRANT EXECUTE ON FUNCTION pg_temp.{name} TO SESSION_USER; END"
+         REVOKE ALL ON FUNCTION pg_temp.{name}(text, text[]) FROM PUBLIC; {GIVE_TEMPORARY}; \
+         GRANT EXECUTE ON FUNCTION pg_temp.{name}(text, text[]) TO SESSION_USER; END"
     );
     // pgleap's event trigger reads a view.
     format!("BEGIN; {LOCAL_SETTINGS}; {ALLOW_VIEWS}; DO {}; COMMIT", literal(&block))

@@ -57,7 +57,7 @@ pub async fn try_run(
         return Ok(Vec::new());
     }
     let create = definer::uncommitted("pgleap_write", owner, &BODY.replace("XIDS", XIDS));
-    let create = format!("{create}; ALTER FUNCTION pg_temp.pgleap_write SET search_path = ''");
+    let create = format!("{create}; ALTER FUNCTION pg_temp.pgleap_write(text, text[]) SET search_path = ''");
     session.batch_execute(&create).await?;
     session.forget_prepared();
     let call = "SELECT * FROM pg_temp.pgleap_write($1, $2) AS r(value text)";

@@ -21,6 +21,7 @@ pub use self::catalog::readable;
 pub use self::refresh::{Add, Refresh};
 use super::catalog_writes;
 use super::sql::{self, Session, ident, literal};
+use crate::pglogical::subscription as pglogical;
 
 const LOAD_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,10 +46,26 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Name of its origin (`ReplicationOriginNameForLogicalRep`).
-    pub fn origin_name(&self) -> String {
-        format!("pg_{}", self.oid)
+    /// An expression for the name of its origin (`ReplicationOriginNameForLogicalRep`).
+    pub fn origin_name(&self, session: &Session) -> String {
+        if session.uses_pglogical() { pglogical::ORIGIN.to_owned() } else { format!("'pg_{}'", self.oid) }
     }
+}
+
+/// The statements that enable or disable the subscription of the session's database.
+pub fn set_enabled(session: &Session, name: &str, enabled: bool) -> String {
+    let statements =
+        if session.uses_pglogical() { pglogical::set_enabled } else { statements::set_subscription };
+    statements(name, enabled)
+}
+
+/// The statement that sets or removes the name of its slot.
+pub fn set_slot(session: &Session, name: &str, slot: Option<&str>) -> String {
+    if session.uses_pglogical() {
+        return pglogical::set_slot(slot);
+    }
+    let slot = slot.map_or("NONE".to_owned(), literal);
+    format!("ALTER SUBSCRIPTION {} SET (slot_name = {})", ident(name), slot.trim_start())
 }
 
 /// The subscription of that name in the session's database.
@@ -90,7 +107,8 @@ pub async fn conninfo(session: &Session, name: &str) -> Result<Option<String>> {
     }
     let sql = "SELECT s.subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
                WHERE s.subname::text = $1 AND d.datname = current_database()";
-    let row = session.query_opt(sql, &[&name]).await;
+    let row =
+        session.query_opt(if session.uses_pglogical() { pglogical::CONNINFO } else { sql }, &[&name]).await;
     Ok(row
         .with_context(|| format!("could not read the connection string of subscription \"{name}\""))?
         .map(|row| row.get(0)))
@@ -113,6 +131,9 @@ pub async fn redirect(
     if session.is_remote() {
         return remote::redirect(session, name, publisher, slot).await.with_context(context);
     }
+    if session.uses_pglogical() {
+        return pglogical::redirect(session, name, publisher, slot).await.with_context(context);
+    }
     let conninfo = literal(&statements::subscription_conninfo(publisher, slot, name));
     let sql = format!("ALTER SUBSCRIPTION {} CONNECTION {conninfo}", ident(name));
     session.batch_execute(&sql).await.with_context(context)
@@ -120,7 +141,10 @@ pub async fn redirect(
 
 /// Sets the position of a subscription that has no worker. The transaction ID makes the commit flush it.
 pub async fn advance(session: &Session, name: &str, lsn: Lsn) -> Result<()> {
-    let advance = statements::advance_origin(name, &lsn.to_string());
+    let advance = match session.uses_pglogical() {
+        true => pglogical::advance(lsn),
+        false => statements::advance_origin(name, &lsn.to_string()),
+    };
     let advanced =
         session.batch_execute(&format!("SELECT txid_current(); {}", readable(session, &advance))).await;
     advanced.with_context(|| format!("could not set the position of subscription \"{name}\""))
@@ -129,7 +153,7 @@ pub async fn advance(session: &Session, name: &str, lsn: Lsn) -> Result<()> {
 /// How often the subscription's worker has failed, including lost connections (`pg_stat_subscription_stats`).
 /// 0 before 15, which does not count failures.
 pub async fn failures(session: &Session, major: u32, name: &str) -> Result<i64> {
-    if !PgVersion(major).has(Feature::SubscriptionStatistics) {
+    if !PgVersion(major).has(Feature::SubscriptionStatistics) || session.uses_pglogical() {
         return Ok(0);
     }
     let sql = "SELECT coalesce(sum(t.apply_error_count), 0)::bigint FROM pg_stat_subscription_stats t \
@@ -145,7 +169,7 @@ pub async fn reset_counts(session: &Session, name: &str) -> Result<()> {
     let context = || format!("could not reset the statistics of subscription \"{name}\"");
     let counts =
         "SELECT has_function_privilege(to_regproc('pg_stat_reset_subscription_stats'), 'EXECUTE') IS TRUE";
-    if session.query_one(counts, &[]).await.with_context(context)?.get(0) {
+    if !session.uses_pglogical() && session.query_one(counts, &[]).await.with_context(context)?.get(0) {
         let sql =
             "SELECT pg_stat_reset_subscription_stats(oid) FROM pg_subscription WHERE subname::text = $1";
         session.query(sql, &[&name]).await.with_context(context)?;
@@ -197,9 +221,9 @@ impl Launcher {
         // The request for a wakeup outlives its subtransaction (`ApplyLauncherWakeupAtCommit`). So the row never changes,
         // and a concurrent ALTER SUBSCRIPTION neither fails nor is undone. The other two errors come from such a command.
         let block = format!(
-            "BEGIN ALTER SUBSCRIPTION {} ENABLE; RAISE raise_exception; \
+            "BEGIN {}; RAISE raise_exception; \
              EXCEPTION WHEN raise_exception OR internal_error OR object_not_in_prerequisite_state THEN END",
-            ident(name)
+            set_enabled(session, name, true)
         );
         let settings = "SET LOCAL lock_timeout = '10s'; SET LOCAL synchronous_commit = local";
         let woken = session.batch_execute(&format!("{settings}; DO {}", literal(&block))).await;
@@ -247,6 +271,9 @@ pub async fn follow_all_tables(session: &Session, name: &str) -> Result<()> {
 
 /// As [`follow_all_tables`], on any node. `publisher` is an address and a port.
 pub async fn follow(node: &Node, publisher: (&str, u32), session: &Session, name: &str) -> Result<()> {
+    if session.uses_pglogical() {
+        return Ok(());
+    }
     if !node.is_remote() {
         return follow_all_tables(session, name).await;
     }
@@ -260,6 +287,7 @@ pub async fn drop_without_slot(session: &Session, name: &str) -> Result<()> {
         (None, true) => return Ok(()),
         (None, false) => return drop_load_origins(session).await,
         (Some(_), true) => return remote::remove(session, name).await,
+        (Some(_), false) if session.uses_pglogical() => return pglogical::remove(session, name).await,
         (Some(_), false) => {}
     }
     fold(session, name).await?;
@@ -337,9 +365,6 @@ pub async fn detach(session: &Session, name: &str) -> Result<()> {
         return Ok(());
     }
     let lock = if session.is_remote() { remote::lock(name) } else { String::new() };
-    let sql = format!(
-        "{lock}; ALTER SUBSCRIPTION {0} DISABLE; ALTER SUBSCRIPTION {0} SET (slot_name = NONE)",
-        ident(name)
-    );
+    let sql = format!("{lock}; {}; {}", set_enabled(session, name, false), set_slot(session, name, None));
     session.batch_execute(&sql).await.with_context(|| format!("could not disable subscription \"{name}\""))
 }

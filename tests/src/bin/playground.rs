@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_tests::harness::connect;
 use pgleap_tests::harness::supervise::Supervisor;
 use pgleap_tests::hosts::impossible;
@@ -168,7 +169,7 @@ async fn supervise(scenario: &mut Scenario, clients: &Clients) -> Result<()> {
             let per_second = (now - rate_from) as f64 / shown.elapsed().as_secs_f64();
             let server = match clients.major.load(Ordering::Relaxed) {
                 0 => String::new(),
-                major => format!("PostgreSQL {major} · "),
+                major => format!("PostgreSQL {} · ", PgVersion(major as u32)),
             };
             let mut out = std::io::stdout().lock();
             write!(

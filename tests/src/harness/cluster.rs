@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::conninfo_value;
 
 use super::base::Base;
 use super::managed;
@@ -119,11 +120,16 @@ impl Cluster {
         PgVersion::parse(&self.options.version).is_some_and(|version| version.has(feature))
     }
 
+    /// Returns the roles' password for `CREATE ROLE`.
+    fn role_password(&self) -> String {
+        literal(if self.has(Feature::Scram) { ROLE_PASSWORD } else { PASSWORD })
+    }
+
     async fn make_primary(&self, base: &Base) -> Result<()> {
         let primary = self.primary();
         let data_dir = primary.data_dir.to_string_lossy();
         let mut arguments = vec!["-D", data_dir.as_ref(), "-U", SUPERUSER, "--encoding=UTF8"];
-        arguments.extend(["--locale=C.UTF-8", "--auth=trust", "--no-sync"]);
+        arguments.extend(["--locale=C.UTF-8", "--auth=trust", "-N"]);
         if self.options.checksums {
             arguments.push("--data-checksums");
         }
@@ -136,7 +142,11 @@ impl Cluster {
             base.run(primary.bin_dir.join("pg_resetwal"), &arguments).await?;
         }
 
-        base.user.write(&primary.data_dir.join("pg_hba.conf"), &hba(&base.network.range()), 0o600)?;
+        let mut rules = hba(&base.network.range());
+        if !self.has(Feature::Scram) {
+            rules = rules.replace("scram-sha-256", "md5");
+        }
+        base.user.write(&primary.data_dir.join("pg_hba.conf"), &rules, 0o600)?;
         let mut conf = std::fs::read_to_string(primary.data_dir.join("postgresql.conf"))?;
         conf.push_str("\n# by the test harness\n");
         for (name, value) in self.settings(base, primary) {
@@ -147,7 +157,7 @@ impl Cluster {
 
         // The replication role can stream, publish to subscriptions and dump schemas, and nothing else.
         let replicator =
-            format!("CREATE ROLE {REPLICATOR} LOGIN REPLICATION PASSWORD {}", literal(ROLE_PASSWORD));
+            format!("CREATE ROLE {REPLICATOR} LOGIN REPLICATION PASSWORD {}", self.role_password());
         primary.execute("postgres", &replicator).await?;
         self.make_roles().await?;
         for space in &self.options.tablespaces {
@@ -168,7 +178,7 @@ impl Cluster {
         } else {
             format!("ALTER ROLE {REPLICATOR} SUPERUSER")
         };
-        let roles = format!("{reads}; CREATE ROLE {APP} LOGIN PASSWORD {}", literal(ROLE_PASSWORD));
+        let roles = format!("{reads}; CREATE ROLE {APP} LOGIN PASSWORD {}", self.role_password());
         self.primary().execute("postgres", &roles).await
     }
 
@@ -198,13 +208,18 @@ impl Cluster {
     }
 
     fn settings(&self, base: &Base, node: &Server) -> Vec<(String, String)> {
+        let needs_pglogical = PgVersion::parse(&self.options.version).is_some_and(PgVersion::needs_pglogical);
         let fixed = [
             ("listen_addresses", base.network.listen()),
             ("wal_level", "logical"),
             ("max_wal_senders", "20"),
             ("max_replication_slots", "20"),
             ("max_worker_processes", "24"),
-            ("max_logical_replication_workers", "12"),
+            if needs_pglogical {
+                ("shared_preload_libraries", "pglogical")
+            } else {
+                ("max_logical_replication_workers", "12")
+            },
             ("max_connections", "80"),
             ("shared_buffers", "32MB"),
             ("max_wal_size", "512MB"),
@@ -213,12 +228,15 @@ impl Cluster {
             } else {
                 ("wal_keep_segments", "8")
             },
-            ("password_encryption", "scram-sha-256"),
+            ("password_encryption", if self.has(Feature::Scram) { "scram-sha-256" } else { "on" }),
             ("log_line_prefix", "%m [%p] %q%a@%d "),
             ("timezone", "UTC"),
         ];
         let mut settings: Vec<(String, String)> =
             fixed.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+        if needs_pglogical {
+            settings.push(("hot_standby".into(), "on".into()));
+        }
         settings.push(("port".into(), node.port.to_string()));
         settings.push(("unix_socket_directories".into(), node.socket_dir.to_string_lossy().into_owned()));
         settings.push(("fsync".into(), if self.options.fsync { "on" } else { "off" }.into()));
@@ -230,12 +248,14 @@ impl Cluster {
     pub async fn make_replica(&self, base: &Base, replica: &Server) -> Result<()> {
         let primary = self.primary();
         let slot = format!("standby_{}", replica.name);
+        let login = if self.has(Feature::ConninfoLists) {
+            format!("passfile={}", self.passfile.display())
+        } else {
+            format!("password={}", conninfo_value(PASSWORD))
+        };
         let upstream = format!(
-            "host={} port={} user={REPLICATOR} passfile={} application_name={}",
-            primary.address,
-            primary.port,
-            self.passfile.display(),
-            replica.name
+            "host={} port={} user={REPLICATOR} {login} application_name={}",
+            primary.address, primary.port, replica.name
         );
         let mut arguments = vec![
             "-d".to_owned(),
@@ -244,7 +264,10 @@ impl Cluster {
             replica.data_dir.to_string_lossy().into_owned(),
             format!("--slot={slot}"),
         ];
-        arguments.extend(["-R", "-X", "stream", "--checkpoint=fast", "--no-sync"].map(str::to_owned));
+        arguments.extend(["-R", "-X", "stream", "--checkpoint=fast"].map(str::to_owned));
+        if PgVersion::parse(&self.options.version) >= Some(PgVersion(10)) {
+            arguments.push("--no-sync".to_owned());
+        }
         for space in &self.options.tablespaces {
             let (from, to) =
                 (tablespace_dir(base, &primary.name, space), tablespace_dir(base, &replica.name, space));

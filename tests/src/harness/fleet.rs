@@ -306,7 +306,7 @@ impl Fleet {
             own.next().map(|member| format!("http://{}", member.rest_address())).unwrap_or_default()
         };
         let hosts = self.agents.iter();
-        let major = |version: &str| version.split('-').next().unwrap_or_default().parse();
+        let major = |version: &str| version.split(['-', '.']).next().unwrap_or_default().parse();
         Ok(FleetFile {
             new_settings: Vec::new(),
             copy: Vec::new(),

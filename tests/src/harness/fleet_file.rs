@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::postgres::{REPLICATOR, SUPERUSER, Server};
 
 /// A node as the file declares it. Scenarios of bad input change an entry before it is written.
@@ -91,7 +93,7 @@ pub struct FleetFile {
     pub hosts: Vec<(String, String)>,
     /// Name of the cluster.
     pub cluster: String,
-    /// Old major.
+    /// Old major; 9 for 9.6.
     pub old_version: u32,
     /// Directory of the old major's binaries.
     pub old_bin_dir: String,
@@ -156,7 +158,7 @@ impl FleetFile {
         writeln!(
             out,
             "[cluster.old]\nversion = {}\nbin_dir = {}",
-            self.old_version,
+            PgVersion(self.old_version),
             quoted(&self.old_bin_dir)
         )?;
         match &self.role_passwords {

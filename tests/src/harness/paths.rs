@@ -40,9 +40,9 @@ impl Binaries {
     }
 
     /// Returns the `bin` directory of a PostgreSQL. `version` is the name that `make setup` gave it: `"15"`,
-    /// `"18"`, `"15-security"`.
+    /// `"9.6"`, `"15-security"`.
     pub fn postgres(&self, version: &str) -> Result<PathBuf> {
-        let key = format!("PGLEAP_PG{}_BIN", version.to_uppercase().replace('-', "_"));
+        let key = format!("PGLEAP_PG{}_BIN", version.trim_end_matches(".6").to_uppercase().replace('-', "_"));
         let default = format!("/usr/lib/postgresql/{version}/bin");
         let bin = PathBuf::from(self.setting(&key).unwrap_or(&default));
         if !bin.join("postgres").is_file() {
@@ -57,11 +57,25 @@ impl Binaries {
     /// Whether these versions are installed, as far as they are ones that no stable Debian suite has. If one is
     /// missing, reports the test as skipped. Any other missing version is an error when it is used.
     pub fn has_optional_postgres(&self, versions: &[&str]) -> bool {
-        let mut optional =
-            versions.iter().filter(|version| ["10", "11", "12", "14", "17-older", "19"].contains(version));
+        let mut optional = versions
+            .iter()
+            .filter(|version| ["9.6", "10", "11", "12", "14", "17-older", "19"].contains(version));
         let missing = optional.find(|version| self.postgres(version).is_err());
         if let Some(version) = missing {
             super::skip(&format!("PostgreSQL {version} is not installed; `make setup-versions` shows why"));
+        }
+        missing.is_none()
+    }
+
+    /// Like [`Binaries::has_optional_postgres`], and each of the versions must have pglogical.
+    pub fn has_pglogical(&self, versions: &[&str]) -> bool {
+        if !self.has_optional_postgres(versions) {
+            return false;
+        }
+        let lacks = |bin: PathBuf| !bin.join("../lib/pglogical.so").exists();
+        let missing = versions.iter().find(|version| self.postgres(version).is_ok_and(lacks));
+        if let Some(version) = missing {
+            super::skip(&format!("PostgreSQL {version} lacks pglogical; `make setup-versions` shows why"));
         }
         missing.is_none()
     }

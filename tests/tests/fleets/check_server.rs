@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use pgleap_tests::harness::postgres::PASSWORD;
-use pgleap_tests::harness::{Base, Cluster, ClusterOptions};
+use pgleap_tests::harness::{Base, Binaries, Cluster, ClusterOptions};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn needs_only_a_login() -> Result<()> {
@@ -80,6 +80,48 @@ async fn needs_only_a_login() -> Result<()> {
         ensure!(code != 3 || text.contains(found) && text.contains("hidden.keyless"), "{uri}: {text}");
     }
     ensure!(primary.value("postgres", next_xid).await? == before, "the check has written something");
+    base.passed();
+    Ok(())
+}
+
+test_each! {
+    checks_old_version;
+    version_9_6: "9.6",
+    version_10: "10",
+}
+
+async fn checks_old_version(version: &str) -> Result<()> {
+    if !Binaries::find()?.has_optional_postgres(&[version]) {
+        return Ok(());
+    }
+    let mut base = Base::new()?;
+    base.install(&["pgleap"])?;
+    let options = ClusterOptions {
+        version: version.into(),
+        nodes: vec!["o1".into()],
+        settings: vec![("shared_preload_libraries".into(), String::new())],
+        ..ClusterOptions::default()
+    };
+    let cluster = Cluster::make(&base, options).await?;
+    let (primary, port) = (cluster.primary(), cluster.primary().port);
+    primary
+        .execute("postgres", "CREATE SCHEMA hidden; CREATE TABLE hidden.keyless (id serial, v json)")
+        .await?;
+    for (uri, expected) in [
+        (
+            format!("postgresql://postgres@:{port}/postgres?host={}", primary.socket_dir.display()),
+            "these checks need the hosts",
+        ),
+        (format!("postgresql://app@127.0.0.1:{port}/postgres"), "these checks need a superuser"),
+    ] {
+        let mut command = base.command(base.join("bin/pgleap"));
+        let output = command.env("PGPASSWORD", PASSWORD).args(["check", &uri, "--to", "18"]).output()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(output.status.code() == Some(3), "{uri}: {text}");
+        ensure!(text.contains(expected) && text.contains("hidden.keyless"), "{uri}: {text}");
+        ensure!(text.contains("shared_preload_libraries") || version != "9.6", "{uri}: {text}");
+        ensure!(!text.contains("could not run query") && !text.contains("does not exist"), "{uri}: {text}");
+    }
     base.passed();
     Ok(())
 }

@@ -81,6 +81,7 @@ mod patroni_harness;
 mod patroni_new;
 mod patroni_seed;
 mod patroni_survival;
+mod pglogical;
 mod playground;
 mod poolers;
 mod programs;

@@ -14,6 +14,8 @@
 //! - from 17 on, another tool's failover slot on an adopted standby does not stop the operation, but blocks the
 //!   switchover because it has no consumer;
 //! - from 19 on, `wal_level = replica` is sufficient.
+//!
+//! `pglogical` has the operations from 9.6.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::states::DatabaseState;
@@ -44,6 +46,17 @@ test_each! {
     from_17_to_18: ("17-older", "18"),
     from_17_to_19: ("17-older", "19"),
     from_19_to_19: ("19", "19"),
+}
+
+test_each! {
+    crate::pglogical::run_whole_operation;
+    from_9_6_to_15: "15",
+    from_9_6_to_18: "18",
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_9_6_is_cancelled() -> Result<()> {
+    crate::pglogical::run_cancelled_operation("18").await
 }
 
 async fn run_whole_operation((old, new): (&str, &str)) -> Result<()> {

@@ -22,7 +22,7 @@ pub(super) struct Promotion {
 
 impl Promotion {
     pub fn new(monitored: Arc<MonitoredNode>) -> Promotion {
-        let is_done = PgVersion(monitored.node.major).has(Feature::FailoverSlots);
+        let is_done = PgVersion(monitored.node.major).has(Feature::FailoverSlots) || monitored.node.pglogical;
         Promotion { monitored, was_standby: false, is_done }
     }
 }

@@ -26,7 +26,8 @@ use crate::replication::continuity::own_slots;
 /// primary that the plan does not name, every slot is stale once the operation is undone (`ended`). Before
 /// that, the operation may still use them.
 fn is_stale(slot: &Slot, in_recovery: bool, ended: bool) -> bool {
-    let ours = slot.logical && slot.plugin == "pgoutput";
+    let ours =
+        slot.logical && ["pgoutput", pgleap_postgres::pglogical::PLUGIN].contains(&slot.plugin.as_str());
     ours && if in_recovery { !slot.synced } else { ended }
 }
 

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pgleap_common::pg_version::Feature;
 use pgleap_common::statements::{self, schema_of};
 use pgleap_host::fence;
 use pgleap_host::state::records;
@@ -235,7 +236,7 @@ impl<'a> Database<'a> {
 
     /// Whether the subscription has been unable to log in since the server started.
     async fn needs_permit(&self) -> Result<bool> {
-        if self.node.is_remote() {
+        if self.node.is_remote() || !self.session.version().has(Feature::ConninfoLists) {
             return Ok(false);
         }
         let conninfo = subscriptions::conninfo(&self.session, self.name).await?.unwrap_or_default();

@@ -9,6 +9,7 @@ use pgleap_host::fence;
 use pgleap_host::state::records;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::{labels, slots};
+use pgleap_proto::node::Node;
 use pgleap_proto::step::{DatabaseSlot, KeepTraffic};
 use pgleap_proto::traffic::Side;
 use pgleap_system::deletions::Evidence;
@@ -64,7 +65,7 @@ pub async fn maintain(
             labels::put(&session, PROMOTED, &now()).await?;
         }
         slots::drop(&session, &own.slot, Evidence::RowsRemain).await?;
-        create(&database, &own.slot).await?;
+        create(node, &database, &own.slot).await?;
     }
     Ok(missing)
 }
@@ -81,8 +82,8 @@ pub async fn after_promotion(state_dir: &Path, record: &KeepTraffic, session: &S
     }
     let all = slots::logical(session).await?;
     let missing = of(record).into_iter().filter(|own| all.iter().all(|slot| slot.name != own.slot));
-    let each =
-        missing.map(|own| async move { create(&sql::connect(node, &own.database).await?, &own.slot).await });
+    let each = missing
+        .map(|own| async move { create(node, &sql::connect(node, &own.database).await?, &own.slot).await });
     // No statement may outlive the lock.
     Ok(join_all(each).await.into_iter().collect::<Result<Vec<()>>>()?.len())
 }
@@ -95,8 +96,9 @@ fn may_create(state_dir: &Path, record: &KeepTraffic) -> Result<bool> {
         && !wal_guard::has_released(state_dir, operation, node)?)
 }
 
-async fn create(database: &Session, slot: &str) -> Result<()> {
-    let create = SlotName::Database(slot).create(database.version().has(Feature::FailoverSlots));
+async fn create(node: &Node, database: &Session, slot: &str) -> Result<()> {
+    let create = SlotName::Database(slot)
+        .create_with(slots::plugin(node), database.version().has(Feature::FailoverSlots));
     let created = database.batch_execute(&format!("SET statement_timeout = '20s'; {create}")).await;
     created.with_context(|| format!("could not create replication slot \"{slot}\""))
 }

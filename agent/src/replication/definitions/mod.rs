@@ -10,6 +10,7 @@ pub mod copies;
 mod details;
 mod kept;
 mod maintained;
+mod pglogical;
 mod plain;
 mod queries;
 mod recent;
@@ -110,6 +111,9 @@ async fn read_with(node: &Node, databases: &[String], salt: &str, more: &[Query]
     }
     if node.is_remote() {
         remote::omit_providers(&session, &mut all).await?;
+    }
+    if session.uses_pglogical() {
+        pglogical::omit(&mut all);
     }
     Ok(all)
 }

@@ -15,7 +15,7 @@
     UNION ALL SELECT tableoid, oid, oprowner FROM pg_operator
     UNION ALL SELECT tableoid, oid, opcowner FROM pg_opclass
     UNION ALL SELECT tableoid, oid, opfowner FROM pg_opfamily
-    UNION ALL SELECT tableoid, oid, pubowner FROM pg_publication
+    UNION ALL SELECT to_regclass('pg_publication'), oid, pubowner FROM pg_publication WHERE pubname !~ '^pgleap_'
     UNION ALL SELECT tableoid, oid, stxowner FROM pg_statistic_ext
     UNION ALL SELECT tableoid, oid, cfgowner FROM pg_ts_config
     UNION ALL SELECT tableoid, oid, dictowner FROM pg_ts_dict

@@ -59,9 +59,9 @@ pub(super) const IN_DATABASE: [Query; 27] = [
         sql: "SELECT r.kind, r.nspname, r.relname, '', '', '',
   CASE WHEN c.relkind IN ('v', 'm') THEN 'AS' || chr(10) || pg_get_viewdef(c.oid) END,
   CASE WHEN c.relpersistence = 'u' AND c.relkind <> 'p' THEN 'UNLOGGED' END,
-  CASE c.relkind WHEN 'p' THEN 'PARTITION BY ' || pg_get_partkeydef(c.oid) END,
-  CASE WHEN c.relispartition THEN 'PARTITION OF ' ELSE 'INHERITS ' END || i.parents,
-  pg_get_expr(c.relpartbound, c.oid),
+  CASE c.relkind WHEN 'p' THEN 'PARTITION BY ' || @partkeydef(c.oid) END,
+  CASE WHEN @relispartition(c) THEN 'PARTITION OF ' ELSE 'INHERITS ' END || i.parents,
+  pg_get_expr(@relpartbound(c), c.oid),
   (SELECT 'SERVER ' || s.srvname || ' OPTIONS (' || coalesce(array_to_string(f.ftoptions, ', '), '') || ')'
    FROM pg_foreign_table f JOIN pg_foreign_server s ON s.oid = f.ftserver WHERE f.ftrelid = c.oid),
   'WITH (' || array_to_string(c.reloptions, ', ') || ')',
@@ -78,7 +78,7 @@ LEFT JOIN pg_description d ON d.classoid = 'pg_class'::regclass AND d.objoid = c
 LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno) AS parents FROM pg_inherits \
   GROUP BY 1) i
   ON i.inhrelid = c.oid
-LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity was (.), is (.)') AS noted \
+LEFT JOIN (SELECT objoid, regexp_matches(description, '^pgleap: replica identity was (.), is (.)') AS noted \
   FROM pg_description
   WHERE classoid = 'pg_type'::regclass AND objsubid = 0 AND description LIKE 'pgleap: replica identity was %') t \
     ON t.objoid = c.reltype",
@@ -94,8 +94,8 @@ LEFT JOIN (SELECT objoid, regexp_match(description, '^pgleap: replica identity w
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'column', a.attname::text, format_type(a.atttypid, a.atttypmod),
   CASE WHEN a.attcollation <> t.typcollation THEN 'COLLATE ' || @regcollation(a.attcollation) END,
   CASE WHEN a.attnotnull THEN 'NOT NULL' END,
-  (SELECT 'GENERATED ' || CASE a.attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END || ' AS IDENTITY'
-    FROM pg_depend WHERE a.attidentity <> '' AND deptype = 'i' AND refclassid = 'pg_class'::regclass
+  (SELECT 'GENERATED ' || CASE @attidentity(a) WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END || ' AS IDENTITY'
+    FROM pg_depend WHERE @attidentity(a) <> '' AND deptype = 'i' AND refclassid = 'pg_class'::regclass
       AND refobjid = a.attrelid AND refobjsubid = a.attnum LIMIT 1),
   CASE WHEN @attgenerated(a) <> '' THEN 'GENERATED ALWAYS AS (' || pg_get_expr(f.adbin, f.adrelid) || ')' END
     || CASE @attgenerated(a) WHEN 's' THEN ' STORED' ELSE ' VIRTUAL' END,
@@ -152,7 +152,7 @@ FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgpa
         what: "policies",
         aspects: &["definition", "comment"],
         sql: "SELECT r.kind, r.nspname, r.relname, '', 'policy', p.polname::text, concat_ws(' ',
-  CASE WHEN p.polpermissive THEN 'AS PERMISSIVE' ELSE 'AS RESTRICTIVE' END,
+  CASE WHEN @polpermissive(p) THEN 'AS PERMISSIVE' ELSE 'AS RESTRICTIVE' END,
   'FOR ' || CASE p.polcmd WHEN 'r' THEN 'SELECT' WHEN 'a' THEN 'INSERT' WHEN 'w' THEN 'UPDATE' WHEN 'd' THEN 'DELETE' \
   ELSE 'ALL' END,
   'TO ' || (SELECT string_agg(CASE o WHEN 0 THEN 'public' ELSE pg_get_userbyid(o) END, ', ' \
@@ -299,7 +299,7 @@ GROUP BY 3, 4, 6 ORDER BY 6",
     Query {
         what: "statistics",
         aspects: &["definition"],
-        sql: "SELECT 'statistics', n.nspname, s.stxname::text, '', '', '', pg_get_statisticsobjdef(s.oid)
+        sql: "SELECT 'statistics', n.nspname, s.stxname::text, '', '', '', @statisticsobjdef(s.oid)
 FROM pg_statistic_ext s JOIN n ON n.oid = s.stxnamespace",
     },
     // Those with an exclamation mark implement DDL replication.
@@ -340,8 +340,8 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_opclass'::regclass AND e.o
     Query {
         what: "collations",
         aspects: &["definition"],
-        sql: "SELECT 'collation', n.nspname, l.collname::text, '', '', '', concat_ws(' ', 'PROVIDER', l.collprovider, \
-              'LOCALE',
+        sql: "SELECT 'collation', n.nspname, l.collname::text, '', '', '', concat_ws(' ', 'PROVIDER', \
+              @collprovider(l), 'LOCALE',
   coalesce(to_jsonb(l) ->> 'colllocale', to_jsonb(l) ->> 'colliculocale', to_jsonb(l) ->> 'collcollate'),
   CASE WHEN NOT @collisdeterministic(l) THEN 'NOT DETERMINISTIC' END)
 FROM pg_collation l JOIN n ON n.oid = l.collnamespace

@@ -68,6 +68,10 @@ pub(crate) enum Mode {
 impl Mode {
     /// Reads the mode from the operation's schema in the [`home`] database.
     pub(crate) async fn of(home: &Session, schema: &str) -> Result<Mode> {
+        // Such an operation installs neither table.
+        if home.uses_pglogical() {
+            return Ok(Mode::Agents);
+        }
         let [shared, ddl] = ["shared", "ddl"].map(|table| format!("{}.{table}", ident(schema)));
         let sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL";
         let row = home

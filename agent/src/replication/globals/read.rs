@@ -1,5 +1,6 @@
 //! Reads the global objects of a server, and opens sessions that may handle secrets.
 
+use pgleap_common::pg_version::Feature;
 use pgleap_host::fence::remote::unfenced;
 use pgleap_host::upgrade::altered_settings::translated;
 use pgleap_postgres::Server;
@@ -35,6 +36,12 @@ const REMOTE_SOURCES: [&str; 2] = [
     concat!("pg_roles WHERE NOT ", pgleap_postgres::is_pgleaps_role!()),
     concat!("pg_database WHERE NOT ", pgleap_postgres::is_providers_database!()),
 ];
+/// PostgreSQL 9.6 can store a password as plain text. It is read as its MD5 verifier, which all versions accept.
+const ROLES_BEFORE_10: &str = "(SELECT oid, rolname, rolbypassrls, rolcanlogin, rolconnlimit, rolcreatedb, \
+      rolcreaterole, rolinherit, rolreplication, rolsuper, rolvaliduntil, \
+      CASE WHEN rolpassword LIKE 'md5%' AND octet_length(rolpassword) = 35 THEN rolpassword \
+        WHEN rolpassword <> '' THEN 'md5' || md5(rolpassword || rolname::text) END AS rolpassword \
+    FROM pg_authid) AS hashed WHERE true";
 
 /// Prepares a session for [`snapshot`] and for statements that contain secrets.
 pub async fn for_changes(session: Session) -> Result<Session> {
@@ -60,6 +67,7 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
     let context = || format!("could not read the roles and settings of node {}", node.name);
     let mut snapshot = Snapshot { major: node.major, login: node.superuser.clone(), ..Snapshot::default() };
     let [roles, databases] = if node.is_remote() { REMOTE_SOURCES } else { LOCAL_SOURCES };
+    let roles = if session.version().has(Feature::Scram) { roles } else { ROLES_BEFORE_10 };
     let sql = include_str!("read.sql").replace("{roles}", roles).replace("{databases}", databases);
     let mut rows = session.fetch(&unfenced(session, &sql), &[]).await.with_context(context)?;
     // This makes the server parse all its configuration files, which takes as long as the rest.
@@ -71,6 +79,11 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
         let Json(mut value) = row.try_get(1).with_context(context)?;
         match (&mut key, &value) {
             (Key::Property(_, Property::Password), _) if node.is_remote() => continue,
+            (Key::Setting { name, .. } | Key::System(name), _)
+                if node.pglogical && is_for_pglogical(name) =>
+            {
+                continue;
+            }
             (Key::Property(role, Property::Password), Value::Text(verifier)) => {
                 snapshot.verifiers.insert(role.clone(), verifier.clone());
                 value = Value::Digest(blake3::hash(verifier.as_bytes()).to_string());
@@ -93,6 +106,11 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
         super::remote::complete(session, node, &mut snapshot).await.with_context(context)?;
     }
     Ok(snapshot)
+}
+
+/// These settings belong to one cluster.
+fn is_for_pglogical(setting: &str) -> bool {
+    setting.starts_with("pglogical.") || setting == "output_plugin_libraries"
 }
 
 fn may_be_altered(data_dir: &std::path::Path) -> bool {

@@ -144,7 +144,7 @@ impl Subscriber {
             return Ok(Report::default());
         }
         let known = records::load::<Progress>(&self.state_dir, operation, &self.node.name)?;
-        if known.is_none() {
+        if known.is_none() && !home.uses_pglogical() {
             // The last changes that came through the table `shared` are older than any that the agent pulls.
             legacy::AlterSystem::prepare(home, &self.node, tag, self.side.name())
                 .await?
@@ -352,6 +352,9 @@ impl Merging<'_> {
         for (key, action) in merge(&mut self.progress.base, &self.publisher, &own, &postponed) {
             let done = match action {
                 _ if key.roles().any(|role| missing.contains(role)) => false,
+                Action::Run(_) if versions::lacks_scram(&key, &self.publisher, node.major) => {
+                    self.leave(Problem::new(&key, versions::NO_SCRAM))
+                }
                 Action::Run(statements) => self.run(&key, &statements).await?,
                 Action::Keep => self.leave(Problem::notice(
                     &key,

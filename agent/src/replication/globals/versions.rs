@@ -8,12 +8,23 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use super::problem::Problem;
 use super::state::{Key, Property, Snapshot, State, Value};
 
+/// Why a password is not copied if the subscriber [lacks SCRAM](lacks_scram).
+pub const NO_SCRAM: &str =
+    "PostgreSQL 9.6 cannot use a SCRAM verifier; set the password again with password_encryption = md5";
+
+/// Whether the key is a password whose verifier this major would take for the password itself.
+pub fn lacks_scram(key: &Key, publisher: &Snapshot, major: u32) -> bool {
+    let Key::Property(role, Property::Password) = key else { return false };
+    !PgVersion(major).has(Feature::Scram)
+        && publisher.verifiers.get(role).is_some_and(|verifier| verifier.starts_with("SCRAM-"))
+}
+
 /// Changes the memberships to those that a server of this major gets. Returns what is lost.
 pub fn reduce(state: &mut State, major: u32) -> Vec<Problem> {
     if PgVersion(major).has(Feature::GrantOptions) {
         return Vec::new();
     }
-    let (full, mut problems) = (state.clone(), Vec::new());
+    let (major, full, mut problems) = (PgVersion(major), state.clone(), Vec::new());
     for (key, value) in full.iter() {
         let (Key::Membership { member, .. }, &Value::Membership { admin, inherit, set }) = (key, value)
         else {
@@ -55,6 +66,7 @@ pub fn wider_attributes(
             && (gained.contains(key) || !base.contains_key(key))
     };
     *gained = publisher.state.keys().filter(is_gained).cloned().collect();
+    let major = PgVersion(major);
     let reason = format!(
         "it is set there too, but on PostgreSQL {major} it allows managing every role that is not a superuser"
     );
@@ -64,6 +76,18 @@ pub fn wider_attributes(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scram_verifier_needs_version_10() {
+        let key = Key::Property("app".into(), Property::Password);
+        let with = |verifier: &str| Snapshot {
+            verifiers: [("app".into(), verifier.into())].into(),
+            ..Snapshot::default()
+        };
+        assert!(lacks_scram(&key, &with("SCRAM-SHA-256$4096:x"), 9));
+        assert!(!lacks_scram(&key, &with("SCRAM-SHA-256$4096:x"), 10));
+        assert!(!lacks_scram(&key, &with("md5x"), 9) && !lacks_scram(&key, &Snapshot::default(), 9));
+    }
 
     #[test]
     fn an_older_major_gets_no_more_than_was_granted() {

@@ -22,7 +22,7 @@ const SCHEMA: &str = "pgleap_amcheck";
 /// The indexes of users' tables, with the table that the user knows. Its TOAST table has an index, too.
 const INDEXES: &str = "SELECT i.indexrelid::int8, n.nspname || '.' || x.relname, tn.nspname::text, t.relname::text, \
       pg_catalog.pg_relation_size(i.indexrelid), \
-      CASE WHEN t.relispartition THEN (SELECT pg_catalog.array_agg(pn.nspname || '.' || p.relname) \
+      CASE WHEN @relispartition(t) THEN (SELECT pg_catalog.array_agg(pn.nspname || '.' || p.relname) \
         FROM @partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid \
           AND p.oid <> t.oid \
         JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END \

@@ -64,8 +64,8 @@ impl Compare<'_> {
         publisher.standbys = Standbys::new(schema_of(&params.subscription));
         for standby in &params.standbys {
             let node = required(&standby.node, "node")?;
-            // Otherwise a read could not give way to the replay of WAL.
-            if PgVersion(node.major).has(Feature::RecoveryConflictWaits) {
+            // Otherwise a read could not give way to the replay of WAL, or would need the installed SQL.
+            if PgVersion(node.major).has(Feature::RecoveryConflictWaits) && !node.pglogical {
                 let remote = Remote::connect(&standby.agent, &node.host, self.tls).await;
                 publisher.standbys.add(node, remote.map(|remote| Box::new(remote) as _));
             }

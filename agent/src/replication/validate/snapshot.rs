@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use pgleap_postgres::dialect::Dialect;
 use pgleap_postgres::lease::lease;
 use pgleap_postgres::run_as::read::Reader;
 use pgleap_postgres::sql::{self, Session, ident};
@@ -122,6 +123,7 @@ impl Snapshot<'_> {
     /// Runs a query of the catalogs, whose parameter is the table's name.
     pub async fn describe(&self, query: &'static str) -> Result<tokio_postgres::Row, tokio_postgres::Error> {
         let query = self.session.expand(query);
+        let query = Dialect::new(self.session.version(), self.session.uses_pglogical()).adapt(&query);
         tokio_postgres::Client::query_typed_one(self.session, &query, &[(&self.name, Type::TEXT)]).await
     }
 }

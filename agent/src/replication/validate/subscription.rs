@@ -33,14 +33,17 @@ pub async fn read(node: &Node, database: &str, subscription: &str) -> Result<Sub
         .with_hint("Cancel the operation and start a new one.")
     })?;
     if !found.enabled {
+        let enable = if session.uses_pglogical() {
+            format!("SELECT pglogical.alter_subscription_enable('{subscription}')")
+        } else {
+            format!("ALTER SUBSCRIPTION {subscription} ENABLE")
+        };
         return Err(StepError::new(
             Code::ValidationStalled,
             format!("cannot compare rows, because subscription \"{subscription}\" {place} is disabled"),
         )
         .with_detail("An error of the apply worker disables the subscription.")
-        .with_hint(format!(
-            "Fix the error in the server log, run ALTER SUBSCRIPTION {subscription} ENABLE, and retry."
-        )));
+        .with_hint(format!("Fix the error in the server log, run {enable}, and retry.")));
     }
     let publications = found.publications;
     if publications.is_empty() || publications.contains(',') {

@@ -54,7 +54,8 @@ SELECT n.nspname::text, c.relname::text, k.key,
   (SELECT string_agg(DISTINCT CASE
       WHEN co.oid = 100
       THEN (SELECT {DATABASE_ORDER} FROM pg_catalog.pg_database d WHERE d.datname = current_database())
-      ELSE co.collprovider::text || ' ' || co.collname || ' ' || coalesce(pg_catalog.pg_collation_actual_version(co.oid), '') END, ', ')
+      ELSE @collprovider(co)::text || ' ' || co.collname || ' '
+        || coalesce(@collation_actual_version(co.oid), '') END, ', ')
     FROM pg_catalog.unnest(k.collations) AS x(oid) JOIN pg_catalog.pg_collation co ON co.oid = x.oid),
   (SELECT pg_catalog.md5(string_agg(pg_catalog.quote_ident(a.attname), ',' ORDER BY a.attname::text COLLATE "C"))
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
@@ -70,7 +71,7 @@ SELECT n.nspname::text, c.relname::text, k.key,
       AND d.refclassid = 'pg_catalog.pg_extension'::regclass AND d.deptype = 'e' LIMIT 1),
   (SELECT pg_catalog.md5(string_agg(pg_catalog.octet_length({NAME}) || ' ' || {NAME}, ',' ORDER BY {NAME} COLLATE "C"))
     FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
-  CASE WHEN c.relispartition THEN
+  CASE WHEN @relispartition(c) THEN
     (SELECT array_agg(pn.nspname || '.' || p.relname) FROM @partition_ancestors(c.oid) AS anc(relid)
       JOIN pg_catalog.pg_class p ON p.oid = anc.relid AND p.oid <> c.oid
       JOIN pg_catalog.pg_namespace pn ON pn.oid = p.relnamespace) END,
@@ -84,7 +85,7 @@ LEFT JOIN keys k ON k.indrelid = c.oid
 WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384
   AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'pg_toast')
   AND ($1 = '' OR EXISTS (SELECT FROM published p WHERE p.oid = c.oid)
-    OR (c.relispartition AND EXISTS (SELECT FROM published p
+    OR (@relispartition(c) AND EXISTS (SELECT FROM published p
       JOIN @partition_ancestors(c.oid) AS anc(relid) ON p.oid = anc.relid)))
 ORDER BY c.relpages DESC, 1, 2
 "#;
@@ -99,7 +100,7 @@ const UNLOCKED_SIZE: &str = "CASE WHEN c.oid NOT IN (SELECT relation FROM pg_cat
 /// version of the default collation. Later versions have a separate function.
 fn database_order(major: u32) -> &'static str {
     if !PgVersion(major).has(Feature::DatabaseCollations) {
-        "'c ' || d.datcollate::text || ' ' || coalesce(pg_catalog.pg_collation_actual_version(100), '')"
+        "'c ' || d.datcollate::text || ' ' || coalesce(@collation_actual_version(100), '')"
     } else {
         "d.datlocprovider::text || ' ' || coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', d.datcollate::text) \
          || ' ' || coalesce(pg_catalog.pg_database_collation_actual_version(d.oid), '')"
@@ -162,7 +163,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             "{NAME}",
             if as_utf8 { "pg_catalog.convert_to(a.attname::text, 'UTF8')::text" } else { "a.attname::text" },
         )
-        .replace("{DATABASE_ORDER}", database_order(node.major))
+        .replace("{DATABASE_ORDER}", &lease.expand(database_order(node.major)))
         .replace("{OBJECTS}", &format!("{{{objects}}}"))
         .replace("$1", "$1::text");
     let rows = despite_ddl(|| async {
@@ -171,6 +172,10 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
     .await?;
     let mut tables = Vec::with_capacity(rows.len());
     for row in rows {
+        let schema: String = row.try_get(0).with_context(context)?;
+        if lease.uses_pglogical() && schema == "pglogical" {
+            continue;
+        }
         let mut key: Vec<String> = row.try_get::<_, Option<_>>(2).with_context(context)?.unwrap_or_default();
         let key_order: String = row.try_get::<_, Option<_>>(3).with_context(context)?.unwrap_or_default();
         if encoding == "SQL_ASCII" && !key_order.is_empty() {
@@ -180,7 +185,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
         let bounds: Vec<Option<String>> =
             row.try_get::<_, Option<_>>(7).with_context(context)?.unwrap_or_default();
         tables.push(TableFacts {
-            schema: row.try_get(0).with_context(context)?,
+            schema,
             table: row.try_get(1).with_context(context)?,
             key_order: if as_utf8 && !key_order.is_empty() {
                 format!("{key_order} in {encoding}")

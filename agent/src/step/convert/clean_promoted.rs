@@ -248,6 +248,10 @@ impl Step for CleanPromotedStep {
                 listing::remove(&session, &self.0.publication).await?;
                 continue;
             }
+            if session.uses_pglogical() {
+                pgleap_postgres::pglogical::publication::remove(&session, &self.0.publication).await?;
+                continue;
+            }
             let sql = statements::drop_publication(&self.0.publication);
             session.batch_execute(&sql).await.with_context(|| {
                 format!(

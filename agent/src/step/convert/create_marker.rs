@@ -99,6 +99,11 @@ impl CreateMarkerStep {
         }
     }
 
+    /// The policy of the functions to install. pglogical's publication refuses DDL itself.
+    fn installed_policy(&self) -> Option<Policy> {
+        self.policy().filter(|_| !self.0.node.as_ref().is_some_and(|node| node.pglogical))
+    }
+
     /// Whether the publication has yet to get the list of tables that DDL replication needs.
     async fn lacks_list(&self, session: &Session) -> Result<bool> {
         if session.is_remote() {
@@ -166,7 +171,7 @@ impl CreateMarkerStep {
                 {
                     missing.push(database)
                 }
-                SchemaState::Ours { marker: true, ddl } if ddl || self.policy().is_none() => {}
+                SchemaState::Ours { marker: true, ddl } if ddl || self.installed_policy().is_none() => {}
                 SchemaState::Missing | SchemaState::Ours { .. } => missing.push(database),
                 SchemaState::Foreign => {
                     return Err(StepError::new(
@@ -255,7 +260,7 @@ impl Step for CreateMarkerStep {
                     ident(&self.0.tag)
                 );
             }
-            if let Some(policy) = self.policy()
+            if let Some(policy) = self.installed_policy()
                 && !matches!(schema_state, SchemaState::Ours { ddl: true, .. })
             {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();

@@ -13,6 +13,7 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
 use pgleap_host::state::readers;
 use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::pglogical;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::{identities, truncates};
 use pgleap_proto::node::Node;
@@ -122,6 +123,9 @@ impl PublishStep {
     /// Undoes the step in one database.
     pub(crate) async fn remove_from(&self, cx: &Context, database: &str) -> Result<()> {
         let session = self.connect(database).await?;
+        if session.uses_pglogical() {
+            return pglogical::publication::remove(&session, &self.0.publication).await;
+        }
         // A publication that does not belong to pgleap was refused by the probe, and pgleap must not drop
         // it.
         if self.publication_state(&session, database).await? == PublicationState::Ours {
@@ -146,7 +150,10 @@ impl PublishStep {
         let mut missing = Vec::new();
         for database in &self.0.databases {
             let session = self.connect(database).await?;
-            if !self.is_published(&session, database).await?
+            if session.uses_pglogical() {
+                let is_complete = pglogical::publication::is_complete(&session, &self.0.publication).await?;
+                missing.extend((!is_complete).then_some(database));
+            } else if !self.is_published(&session, database).await?
                 || !identities::is_kept(&session, &self.0.publication).await?
                 || listing::is_incomplete(&session, &self.0.publication).await?
                 || truncates::missing(&session, statements::schema_of(&self.0.publication)).await?.is_some()
@@ -181,6 +188,11 @@ impl Step for PublishStep {
         for (done, database) in self.0.databases.iter().enumerate() {
             cx.report.progress(done as u64, total, "databases", database);
             let session = self.connect(database).await?;
+            if session.uses_pglogical() {
+                pglogical::publication::create(&session, &self.0.publication, database, limit, &cx.report)
+                    .await?;
+                continue;
+            }
             let published = self.is_published(&session, database).await?;
             identities::keep(&session, &self.0.publication, database, limit, &cx.report).await?;
             let context = || {

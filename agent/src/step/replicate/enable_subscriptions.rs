@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgleap_common::statements;
 use pgleap_host::pg::server_log::ServerLog;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::subscriptions::{self, Launcher, Subscription};
@@ -68,7 +67,7 @@ impl EnableSubscriptionsStep {
     }
 
     async fn set(&self, session: &Session, enabled: bool) -> Result<()> {
-        let alter = statements::set_subscription(&self.0.subscription, enabled);
+        let alter = subscriptions::set_enabled(session, &self.0.subscription, enabled);
         let set = session.batch_execute(&format!("SET statement_timeout = '60s'; {alter}")).await;
         set.with_context(|| format!("could not run {alter}"))
     }

@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use pgleap_common::statements;
 use pgleap_common::units::count;
 use pgleap_host::fence;
+use pgleap_postgres::pglogical;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::subscriptions::{self, Add, Refresh, Subscription};
 use pgleap_postgres::{relations, subscription_owner, upstream};
@@ -199,6 +200,12 @@ impl SubscribeStep {
         let create = match self.subscription(&session, slot).await? {
             Some(found) if self.is_at_target(&found)? => return self.redirect(cx, &session, slot).await,
             Some(_) => self.redirect(cx, &session, slot).await.map(|()| String::new())?,
+            None if node.pglogical => {
+                pglogical::subscription::create(&session, &self.0.subscription, &self.0.publication, slot)
+                    .await?;
+                subscriptions::redirect(&session, &self.0.subscription, self.publisher()?, slot).await?;
+                String::new()
+            }
             None => {
                 let subscription = statements::Subscription {
                     name: &self.0.subscription,
@@ -216,6 +223,9 @@ impl SubscribeStep {
                 format!("{}; {};", subscription.create(), statements::follow_tables(&self.0.subscription))
             }
         };
+        if node.pglogical {
+            return subscriptions::advance(&session, &self.0.subscription, self.target()?).await;
+        }
         subscription_owner::create(&session, &self.0.subscription).await?;
         if node.is_remote() {
             // The position comes last, because it shows that the rest is done.

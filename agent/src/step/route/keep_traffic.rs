@@ -187,6 +187,15 @@ impl Step for KeepTrafficStep {
         if cx.finishing && stays {
             config_file::start_at_boot(cx, node)?;
         }
+        if cx.finishing
+            && stays
+            && node.pglogical
+            && self.0.side() == Side::New
+            && let Err(error) = pgleap_host::pg::preload::remove_pglogical(cx, node).await
+        {
+            // A preloaded library without its extension does nothing.
+            cx.report.log("pgleap", Code::ManualCleanup.annotate(error.to_string()));
+        }
         // From now on the data directory is an ordinary one, and no undo may remove it.
         if cx.finishing && stays && marker::made_by_operation(cx, Path::new(&node.data_dir))? {
             for name in [marker::FILE, log_target::START_LOG, RECORD] {

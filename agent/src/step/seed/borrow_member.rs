@@ -10,6 +10,7 @@ use pgleap_host::pg::ctl::{self, StopMode};
 use pgleap_host::pg::marker::{self, Marker};
 use pgleap_host::pg::{data_dir, paths, settings, standby};
 use pgleap_host::upgrade::config_copy;
+use pgleap_postgres::LocalHost;
 use pgleap_proto::step::{BorrowMember, Output};
 use pgleap_system::context::Context;
 use pgleap_system::deletions::Evidence;
@@ -37,7 +38,7 @@ struct Original {
 }
 
 fn latest_history(data_dir: &Path) -> io::Result<Option<PathBuf>> {
-    let files = data_dir::entries(&data_dir.join("pg_wal"))?;
+    let files = data_dir::entries(&LocalHost::wal_dir_in(data_dir))?;
     Ok(files
         .iter()
         .filter(|file| file.extension().is_some_and(|it| it == "history"))

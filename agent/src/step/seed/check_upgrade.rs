@@ -9,6 +9,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
 use pgleap_host::upgrade::marker::{Marker, Stage};
 use pgleap_host::upgrade::pg_upgrade::{self, Mode};
@@ -64,7 +65,9 @@ impl Step for CheckUpgradeStep {
                     Code::StandbyNotRunning,
                     format!(
                         "node {} (PostgreSQL {} in \"{}\") is not running",
-                        seed.name, seed.major, seed.data_dir
+                        seed.name,
+                        PgVersion(seed.major),
+                        seed.data_dir
                     ),
                 )
                 .with_detail("A standby can only be checked while it is running.")

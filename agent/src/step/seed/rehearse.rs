@@ -188,8 +188,7 @@ async fn inspect_old_server(node: &Node, upstream: &Conninfo, wanted: &[String])
         'reader_oid', (SELECT oid::bigint FROM pg_catalog.pg_roles WHERE rolname = current_user),
         'databases', (SELECT pg_catalog.json_agg(datname ORDER BY datname) FROM pg_catalog.pg_database \
           WHERE datallowconn),
-        'libraries', CASE WHEN pg_catalog.pg_has_role('pg_read_all_settings', 'USAGE')
-                          THEN pg_catalog.current_setting('shared_preload_libraries') END)";
+        'libraries', (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'shared_preload_libraries'))";
     let printed = psql(node, upstream, Kind::Sql("template1"), &[query])?.run().await.map_err(|error| {
         error
             .context(format!(

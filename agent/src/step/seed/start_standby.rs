@@ -84,12 +84,12 @@ impl StartStandbyStep {
             }
         }
         if manager.state().await? == ServerState::Stopped {
-            let as_found = self.is_left_as_found(cx)?;
-            if !as_found {
+            if self.is_left_as_found(cx)? {
+                manager.launch(&[]).await?;
+            } else {
                 standby::write_upstream(node, upstream, &self.0.slot)?;
+                standby::launch(node, upstream, &standby::start_settings()).await?;
             }
-            let settings = if as_found { Vec::new() } else { standby::start_settings() };
-            manager.launch(&settings).await?;
         }
         let goal = Goal::all_of(&upstream::identify(node, upstream).await?, self.0.timeline);
         cx.report.log("pgleap", format!("{} has WAL up to {}", upstream::place(upstream), goal.lsn));

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_host::pg::control;
 use pgleap_proto::step::{OfferFiles, Output};
@@ -155,7 +156,7 @@ impl OfferFilesStep {
 /// Tablespaces of the new cluster, from the links in `pg_tblspc`. Includes the name that each major gives its
 /// directory there.
 fn tablespaces(cx: &Context, old: u32, new: u32, seed: &Path, data: &Path) -> Result<Vec<OfferedTablespace>> {
-    let old = format!("PG_{old}_{}", catalog_version(&seed.join("global/pg_control.old"))?);
+    let old = format!("PG_{}_{}", PgVersion(old), catalog_version(&seed.join("global/pg_control.old"))?);
     let new = format!("PG_{new}_{}", catalog_version(&data.join("global/pg_control"))?);
     let links = data.join("pg_tblspc");
     let context = || format!("could not access \"{}\"", links.display());

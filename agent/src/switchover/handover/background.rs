@@ -56,7 +56,7 @@ impl Background {
     /// If the publisher has logical consumers: passes its WAL position, and keeps their placeholders from retaining WAL.
     pub async fn follow_consumers(&self) -> Result<ConsumersReply> {
         let Background { view, link, .. } = self;
-        if view.cluster.has_remote() {
+        if super::obstacle(view).is_some() {
             return Ok(ConsumersReply::default());
         }
         let home =

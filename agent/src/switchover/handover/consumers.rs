@@ -37,9 +37,10 @@ impl Participant for Consumers {
         let mut consumers = neighbors::consumers(source.session()?).await?;
         consumers.retain(|consumer| source.replicates(&consumer.database));
         let mut notes = Notes::new();
-        if source.view.cluster.has_remote() {
+        if let Some(obstacle) = super::obstacle(source.view) {
             for Consumer { slot, .. } in consumers.drain(..) {
-                notes.push(leave_behind(source, &slot, super::not_with_remote(&format!("slot \"{slot}\"")))?);
+                let error = super::cannot_move(&format!("slot \"{slot}\""), obstacle);
+                notes.push(leave_behind(source, &slot, error)?);
             }
         }
         if !consumers.is_empty() {

@@ -27,6 +27,7 @@ pub(super) use primary::Primary;
 
 use super::sessions::Sessions;
 use crate::replication::link::Link;
+use crate::replication::view::View;
 use pgleap_host::fence;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::{labels, neighbors};
@@ -105,9 +106,17 @@ pub(super) async fn warm_up(sessions: &Sessions) -> Result<()> {
     neighbors::names(sessions.any()?).await.map(drop)
 }
 
-/// A slot needs `pg_switch_wal()` on the target, and a subscription catalog writes on both nodes.
-fn not_with_remote(what: &str) -> StepError {
-    StepError::new(Code::HandoverFailed, format!("{what} cannot move to or from a remote node"))
+/// What keeps slots and subscriptions from moving, if anything does. A slot needs `pg_switch_wal()` on the target and
+/// temporary slots, and a subscription catalog writes on both nodes.
+fn obstacle(view: &View) -> Option<&'static str> {
+    if view.cluster.has_remote() {
+        return Some("a remote node");
+    }
+    view.node().pglogical.then_some("PostgreSQL 9.6")
+}
+
+fn cannot_move(what: &str, obstacle: &str) -> StepError {
+    StepError::new(Code::HandoverFailed, format!("{what} cannot move to or from {obstacle}"))
 }
 
 /// Names the participant in its error, and the way around it.

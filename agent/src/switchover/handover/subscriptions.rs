@@ -29,8 +29,8 @@ impl Participant for Subscriptions {
         let all = list(source).await?;
         let effect = if source.accepts(SUBSCRIPTIONS) {
             "is not handed over; disable it, because its rows would reach only the fenced cluster"
-        } else if let Some(one) = all.first().filter(|_| source.view.cluster.has_remote()) {
-            return Err(super::not_with_remote(&describe(one)));
+        } else if let Some((one, obstacle)) = all.first().zip(super::obstacle(source.view)) {
+            return Err(super::cannot_move(&describe(one), obstacle));
         } else {
             handover.subscriptions = all.clone();
             "moves with the writes"

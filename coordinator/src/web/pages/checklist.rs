@@ -154,7 +154,7 @@ pub(super) fn clients(cluster: &Cluster, dry_run: Option<&TrySwitchoverReply>) -
     else {
         return html! {};
     };
-    let (limits, to) = (&operation.plan.traffic, majors(status).1);
+    let (limits, to) = (&operation.plan.traffic, majors(status).1.to_string());
     let duration = |ms: u64| seconds(ms as f64 / 1000.0);
     let (hooks, poolers): (Vec<_>, Vec<_>) =
         topology.poolers.iter().partition(|at| matches!(at.what.kind, Some(pooler::Kind::Hook(_))));

@@ -1,6 +1,7 @@
 //! Whether both clusters have the same rows and schemas.
 
 use maud::{Markup, html};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::Role;
 use pgleap_common::units::count;
 use pgleap_core::format::{DIFFERENCE_CLASSES, seconds};
@@ -55,7 +56,7 @@ pub(super) fn differences(reply: &DiffReply) -> Markup {
         @for (class, heading) in DIFFERENCE_CLASSES.into_iter().filter(|(class, _)| reply.differences.iter().any(|one| one.class == *class)) {
             h2 { (heading) }
             table {
-                tr { th { "Object" } th { "Old: PostgreSQL " (reply.old_major) } th { "New: PostgreSQL " (reply.new_major) } }
+                tr { th { "Object" } th { "Old: PostgreSQL " (PgVersion(reply.old_major).to_string()) } th { "New: PostgreSQL " (reply.new_major) } }
                 @for one in reply.differences.iter().filter(|one| one.class == class) {
                     @for change in &one.changes {
                         tr {

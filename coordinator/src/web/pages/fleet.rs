@@ -1,6 +1,7 @@
 //! All clusters and waves on one screen. What needs attention comes first.
 
 use maud::{Markup, html};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount, StatusReply};
 use pgleap_proto::states::{OperationState, WaveState};
 
@@ -56,8 +57,8 @@ fn tile(status: &OperationStatus) -> Markup {
         li.attention[needs_attention(status)] {
             h2 { a href=(path(status)) { (status.cluster) } " " (badge(status)) }
             p {
-                (status.old_major) " → " (status.new_major) " · writes on "
-                strong { (majors(status).0) @if has_moved(status) { " (new)" } @else { " (old)" } }
+                (PgVersion(status.old_major).to_string()) " → " (status.new_major) " · writes on "
+                strong { (majors(status).0.to_string()) @if has_moved(status) { " (new)" } @else { " (old)" } }
                 @if status.wave > 0 { " · wave " (status.wave) }
             }
             @if status.is(OperationState::Running) {

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::{Peer, Role};
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
@@ -57,8 +58,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    fn major(&self, side: Side) -> u32 {
-        if side == Side::New { self.status.new_major } else { self.status.old_major }
+    fn major(&self, side: Side) -> String {
+        PgVersion(if side == Side::New { self.status.new_major } else { self.status.old_major }).to_string()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The page of one cluster, in the order of a decision: the state and the actions, then the evidence.
 
 use maud::{Markup, html};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_core::apply_health::resync;
 use pgleap_core::codes::with_code;
 use pgleap_core::format;
@@ -34,7 +35,7 @@ pub(in crate::web) fn operation(visitor: &Visitor, cluster: &Cluster, range: &st
     // The parts keep their places, so that the script replaces none because another one has appeared.
     let main = html! {
         div class="heading" {
-            h1 { (status.cluster) " " span class="dim" { (status.old_major) " → " (status.new_major) } " " (badge(status)) }
+            h1 { (status.cluster) " " span class="dim" { (PgVersion(status.old_major).to_string()) " → " (status.new_major) } " " (badge(status)) }
             @if cluster.operation.is_some() { nav { a href={ (path(status)) "/log" } { "All events" } a href={ (path(status)) "/report" } { "Report" } } }
         }
         div class="columns" {
@@ -77,7 +78,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
         section.attention[needs_attention(status)].stopped[status.is(OperationState::Stopped)] {
             h2 {
                 @if status.is(OperationState::Stopped) { "The upgrade has stopped. " }
-                @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0) }
+                @if switchover.is_some() { "Writes are being moved" } @else { "Writes go to PostgreSQL " (majors(status).0.to_string()) }
             }
             div {
                 p { (prose(&explanation(status))) }

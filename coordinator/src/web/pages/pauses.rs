@@ -1,6 +1,7 @@
 //! The pauses of an operation's switchovers as bars on one scale of time.
 
 use maud::{Markup, html};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
 use pgleap_proto::timing::part_name;
 use pgleap_proto::traffic::Timing;
@@ -48,7 +49,7 @@ pub(super) fn bars(
         }
         @for one in all {
             p.bad[!one.decided] {
-                (time(&one.at)) " to PostgreSQL " (if one.to == "new" { status.new_major } else { status.old_major })
+                (time(&one.at)) " to PostgreSQL " (PgVersion(if one.to == "new" { status.new_major } else { status.old_major }).to_string())
                 @if one.pause_ms >= 0.0 { ": " strong { "clients waited " (duration(one.pause_ms)) } }
                 @if one.tries > 1 { ", " (one.tries) " attempts" }
                 @if !one.decided { ", aborted: " (text(&with_code(&one.reason, &one.code))) }

@@ -116,7 +116,7 @@ pub(super) fn badge(status: &OperationStatus) -> Markup {
 
 /// The status calls an operation ready until a problem has lasted for a while. The page shows the present.
 pub(super) fn explanation(status: &OperationStatus) -> String {
-    let other = majors(status).1;
+    let other = majors(status).1.to_string();
     if !status.is(Waiting)
         || status.needs_attention
         || status.rehearsal

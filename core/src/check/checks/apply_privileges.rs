@@ -15,8 +15,8 @@ pub(super) const CHECK: Check = Check {
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let major = view.cluster.old.version;
-    if PgVersion(major).has(Feature::ApplyAsOwner) {
+    let major = PgVersion(view.cluster.old.version);
+    if major.has(Feature::ApplyAsOwner) {
         let note = |at, all: &[String]| {
             let message = format!(
                 "the subscriber runs these functions, whose owners can thus change rows there: {}",
@@ -30,10 +30,12 @@ fn run(view: &View<'_>) -> Verdict {
         };
         return in_databases(view, |db| &db.applied_functions, note);
     }
+    let subscriber =
+        if major.needs_pglogical() { "either cluster".to_owned() } else { format!("PostgreSQL {major}") };
     let note = |subject, what: &str, names: &[String]| {
         Problem::note(
             subject,
-            format!("while PostgreSQL {major} subscribes, {what} as superuser: {}", few(names)),
+            format!("while {subscriber} subscribes, {what} as superuser: {}", few(names)),
             CHECK.hint,
         )
     };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pgleap_common::extensions::{Decision, Outdated, Scripts};
+use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::agent::{BinariesFacts, DatabaseFacts, ExtensionContent};
 
 use super::{Check, Method, Need, Problem, Verdict, View, few, installations};
@@ -51,7 +52,7 @@ fn run(view: &View<'_>) -> Verdict {
                     format!("extensions of the old cluster are not available: {}", few(&missing)),
                     format!(
                         "Install their packages for PostgreSQL {}, or drop unused extensions.",
-                        binaries.version_num / 10_000
+                        PgVersion::of_number(binaries.version_num)
                     ),
                 ));
             }

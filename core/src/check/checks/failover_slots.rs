@@ -13,7 +13,7 @@ use crate::check::OldView;
 pub(super) const CHECK: Check = Check {
     name: "failover-slots",
     methods: Method::ALL,
-    needs: &[Need::Agents, Need::OldHosts],
+    needs: &[Need::Agents, Need::OldHosts, Need::NativeReplication],
     verifies: "Neither a failover nor a restored backup would leave a gap in replication.",
     why: "The operation survives a failover of either cluster once step convert.recover_to has completed. If that leaves a gap, no switchover is possible until all tables are compared and those that differ are resynchronized.",
     hint: "Use password authentication with passfile, and leave room in max_replication_slots. On PostgreSQL 17 or later, enable slot synchronization on the standbys and set synchronized_standby_slots. On earlier versions, avoid planned failovers of the cluster that accepts writes.",

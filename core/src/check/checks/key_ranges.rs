@@ -19,6 +19,9 @@ fn run(view: &View<'_>) -> Verdict {
         true => {
             "Widen them on the cluster that accepts writes. \"pgleap ddl run\" is not available with remote nodes."
         }
+        false if view.cluster.uses_pglogical() => {
+            "Widen them before or after the operation, which refuses DDL."
+        }
         false => CHECK.hint,
     };
     let mut problems = in_databases(

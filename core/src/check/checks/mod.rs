@@ -55,6 +55,7 @@ mod patroni_seed;
 mod patroni_sessions;
 mod pending_restart;
 mod pg_upgrade;
+mod pglogical;
 mod pooler_logins;
 mod poolers;
 mod ports;
@@ -121,6 +122,7 @@ pub static TABLE: &[Check] = &[
     versions::CHECK,
     untested_major::CHECK,
     old_major::CHECK,
+    pglogical::CHECK,
     binaries::CHECK,
     release_sets::CHECK,
     standby_minor::CHECK,

@@ -1,4 +1,4 @@
-//! What an operation cannot do because the old cluster runs version 10, 11 or 12.
+//! What an operation cannot do because the old cluster runs a version before 13.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
@@ -10,7 +10,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "The old major version supports everything that an operation uses.",
-    why: "PostgreSQL 10 to 12 can be upgraded, but lack some features that make an operation faster or safer.",
+    why: "PostgreSQL 9.6 to 12 can be upgraded, but lack some features that make an operation faster or safer.",
     hint: "Read each finding, and decide whether the limit is acceptable.",
     run,
 };
@@ -45,7 +45,7 @@ const LIMITS: [(Feature, &str, &str); 5] = [
 ];
 
 /// The minor releases that fix CVE-2020-25695, on which the sandbox for replayed DDL relies.
-const SANDBOX_FIXES: [u32; 4] = [100_015, 110_010, 120_005, 130_001];
+const SANDBOX_FIXES: [u32; 5] = [90_620, 100_015, 110_010, 120_005, 130_001];
 
 /// Earlier minor releases require a replica identity of the catalogs if a publication is `FOR ALL TABLES`.
 const ALL_TABLES_FIXES: [u32; 2] = [100_008, 110_003];
@@ -53,12 +53,16 @@ const ALL_TABLES_FIXES: [u32; 2] = [100_008, 110_003];
 fn run(view: &View<'_>) -> Verdict {
     let (server, old) = (view.leader_server()?, PgVersion(view.cluster.old.version));
     let subject = format!("cluster {}", view.cluster.name);
-    let limits = LIMITS.into_iter().filter(|(feature, ..)| !old.has(*feature));
+    // The check `pglogical` names stricter limits instead of the others.
+    let applies =
+        |feature| !old.needs_pglogical() || matches!(feature, Feature::ShortestFloats | Feature::WalKeepSize);
+    let limits = LIMITS.into_iter().filter(|(feature, ..)| !old.has(*feature) && applies(*feature));
     let mut problems = Vec::from_iter(limits.map(|(feature, effect, hint)| {
         let problem = if feature == Feature::SlotCopies { Problem::warning } else { Problem::note };
-        problem(&subject, format!("PostgreSQL {} {effect}", old.0), hint)
+        problem(&subject, format!("PostgreSQL {old} {effect}"), hint)
     }));
     if !old.has(Feature::RoleSenderTimeout)
+        && applies(Feature::RoleSenderTimeout)
         && let Some(ms @ 1..) = number(server, "wal_sender_timeout")
     {
         problems.push(Problem::note(
@@ -73,7 +77,7 @@ fn run(view: &View<'_>) -> Verdict {
     if !old.has(Feature::RewindRole) && view.cluster.new.patroni.is_some() {
         problems.push(Problem::warning(
             &subject,
-            format!("Patroni has no rewind user on PostgreSQL {}, but uses the one in authentication.rewind on the new cluster", old.0),
+            format!("Patroni has no rewind user on PostgreSQL {old}, but uses the one in authentication.rewind on the new cluster"),
             "If you configure one, create it on the old primary first; see \"PostgreSQL 10 to 12\" in docs/support.md.",
         ));
     }

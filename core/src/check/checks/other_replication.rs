@@ -29,6 +29,8 @@ fn run(view: &View<'_>) -> Verdict {
             format!("logical slots of other tools: {}", few(&names)),
             if view.cluster.old.is_remote() {
                 super::remote::NO_HANDOVER_HINT
+            } else if view.cluster.uses_pglogical() {
+                "They are not handed over, so a switchover needs \"--accept consumers\". Create them on the other cluster yourself."
             } else {
                 "A switchover moves them to the other cluster. Make their consumers confirm their position every second, and point them to the new primary afterwards (docs/neighbors.md)."
             },
@@ -37,7 +39,7 @@ fn run(view: &View<'_>) -> Verdict {
     for consumer in server.neighbors.iter().flat_map(|found| &found.consumers) {
         let database = server.databases.iter().find(|database| database.name == consumer.database);
         problems.extend(database.and_then(|database| of_all_tables(consumer, database)));
-        if consumer.is_debezium {
+        if consumer.is_debezium && !view.cluster.uses_pglogical() {
             let message = format!(
                 "Debezium reads slot \"{}\", and cannot be handed over with its default settings",
                 consumer.slot

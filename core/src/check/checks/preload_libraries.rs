@@ -1,5 +1,7 @@
 //! Preloaded libraries exist for both majors on every new host.
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::{Check, Method, Need, Problem, Verdict, View, few, installations, setting};
 
 pub(super) const CHECK: Check = Check {
@@ -23,6 +25,8 @@ fn run(view: &View<'_>) -> Verdict {
         })
         // A library with a path is not in the list of installed libraries, so it cannot be checked.
         .filter(|library| !library.is_empty() && !library.contains('/'))
+        // The check `pglogical` has another hint for it.
+        .filter(|library| !(view.cluster.uses_pglogical() && *library == "pglogical"))
         .map(str::to_owned)
         .collect();
     let mut problems = Vec::new();
@@ -41,7 +45,7 @@ fn run(view: &View<'_>) -> Verdict {
                     format!("preloaded libraries are not installed: {}", few(&missing)),
                     format!(
                         "Install their packages for PostgreSQL {}, or remove them from shared_preload_libraries.",
-                        binaries.version_num / 10_000
+                        PgVersion::of_number(binaries.version_num)
                     ),
                 ));
             }

@@ -17,6 +17,16 @@ fn run(view: &View<'_>) -> Verdict {
         view,
         |db| &db.no_replica_identity,
         |subject, tables| {
+            if view.cluster.uses_pglogical() {
+                return Problem::error(
+                    subject,
+                    format!("pglogical would lose changes of these tables, or stop at them: {}", few(tables)),
+                    format!(
+                        "Give each table a primary key or REPLICA IDENTITY USING INDEX; FULL is not sufficient. Recreate deferrable constraints as NOT DEFERRABLE. \"pgleap check {} --fix-sql\" prints the statements that need no decision.",
+                        view.cluster.name
+                    ),
+                );
+            }
             Problem::error(
                 subject,
                 format!("UPDATE and DELETE would fail on these tables: {}", few(tables)),

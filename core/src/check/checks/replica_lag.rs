@@ -1,5 +1,7 @@
 //! The standbys that matter are not far behind, and none stays behind on purpose.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+
 use super::{Check, Method, Need, Problem, Verdict, View, bytes, number};
 
 pub(super) const CHECK: Check = Check {
@@ -29,7 +31,8 @@ fn run(view: &View<'_>) -> Verdict {
         let server = node.server()?;
         let delay = number(server, "recovery_min_apply_delay").filter(|delay| *delay > 0);
         let (message, hint) = if server.replay_paused {
-            ("WAL replay is paused".to_owned(), "Run on that node: SELECT pg_wal_replay_resume();".to_owned())
+            let wal = if PgVersion::of_number(server.version_num).has(Feature::WalNames) { "wal" } else { "xlog" };
+            ("WAL replay is paused".to_owned(), format!("Run on that node: SELECT pg_{wal}_replay_resume();"))
         } else {
             (
                 format!("WAL replay is delayed by {} s (recovery_min_apply_delay)", delay? / 1000),

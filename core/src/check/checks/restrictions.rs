@@ -14,7 +14,7 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let subject = view.leader_server().map(|_| format!("cluster {}", view.cluster.name))?;
-    Some(vec![
+    let mut notes = vec![
         Problem::note(
             &subject,
             "dumps will contain pgleap's objects, which only a superuser can restore",
@@ -30,5 +30,10 @@ fn run(view: &View<'_>) -> Verdict {
             "types that are created during the operation, also in a new database, get other OIDs on the subscriber",
             "\"pgleap diff\" lists them. Restart the clients that cache such OIDs at the switchover.",
         ),
-    ])
+    ];
+    if view.cluster.uses_pglogical() {
+        // Such an operation allows no new databases or types.
+        notes.truncate(1);
+    }
+    Some(notes)
 }

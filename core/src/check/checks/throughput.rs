@@ -38,7 +38,11 @@ fn run(view: &View<'_>) -> Verdict {
             "{rows} rows change a second, and the cluster writes {} of WAL a second",
             bytes(rate.wal_bytes_per_second)
         );
-        let advice = if *rows >= ONE_WORKER_ROWS && streams.is_none() && !view.cluster.old.is_remote() {
+        let advice = if *rows >= ONE_WORKER_ROWS
+            && streams.is_none()
+            && !view.cluster.old.is_remote()
+            && !view.cluster.uses_pglogical()
+        {
             "One worker may not keep up; set streams = \"auto\" in [cluster.options]. "
         } else {
             ""

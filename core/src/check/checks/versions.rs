@@ -1,5 +1,7 @@
 //! Servers and binaries have the declared majors, and all new nodes have the same minor.
 
+use pgleap_common::pg_version::PgVersion;
+
 use super::super::releases::shown;
 use super::{Check, Method, Need, Problem, Verdict, View, installations};
 
@@ -14,13 +16,13 @@ pub(super) const CHECK: Check = Check {
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let (old, new) = (view.cluster.old.version, view.cluster.new.version);
+    let (old, new) = (PgVersion(view.cluster.old.version), PgVersion(view.cluster.new.version));
     let mut problems = Vec::new();
     let mut has_facts = false;
     for node in &view.old {
         let Some(server) = node.server() else { continue };
         has_facts = true;
-        if server.version_num / 10_000 != old {
+        if PgVersion::of_number(server.version_num) != old {
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
                 format!(
@@ -40,7 +42,7 @@ fn run(view: &View<'_>) -> Verdict {
             if binaries.version_num == 0 {
                 continue; // Missing binaries are another check's finding.
             }
-            if binaries.version_num / 10_000 != major {
+            if PgVersion::of_number(binaries.version_num) != major {
                 problems.push(Problem::error(
                     format!("{} on host {}", binaries.bin_dir, node.spec.host),
                     format!("the binaries are of PostgreSQL {}, expected {major}", binaries.version),

@@ -4,7 +4,7 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 
 use super::super::reader::Reader;
-use super::super::spec::{ClusterSpec, FleetSpec};
+use super::super::spec::{ClusterSpec, DdlSpec, FleetSpec};
 use super::new_path;
 
 pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
@@ -20,10 +20,13 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
             );
         }
         if old > 0 && cluster.options.streams.is_some() && !PgVersion(old).has(Feature::NullableSlotName) {
-            let message = format!("additional streams require PostgreSQL 13 or later, not {old}");
+            let message =
+                format!("additional streams require PostgreSQL 13 or later, not {}", PgVersion(old));
             reader.fault(&format!("cluster[{c}].options.streams"), message, "Remove the key.");
         }
-        if old > 0 && cluster.old.is_remote() && !PgVersion(old).has(Feature::ReplicatedTruncate) {
+        if cluster.uses_pglogical() {
+            check_pglogical(c, cluster, reader);
+        } else if old > 0 && cluster.old.is_remote() && !PgVersion(old).has(Feature::ReplicatedTruncate) {
             reader.fault(
                 &format!("cluster[{c}].old.version"),
                 format!("an upgrade from PostgreSQL {old} needs a superuser on both clusters to replicate TRUNCATE"),
@@ -39,6 +42,22 @@ pub(super) fn apply(spec: &FleetSpec, reader: &Reader<'_>) {
         if !bin_dir.is_empty() && (bin_dir == &cluster.old.bin_dir || bin_dir == &cluster.new.old_bin_dir) {
             let message = format!("{bin_dir} is also given as the directory of the old binaries");
             reader.fault(&path, message, format!("Specify the directory of the PostgreSQL {new} binaries."));
+        }
+    }
+}
+
+/// What needs the logical replication of PostgreSQL itself.
+fn check_pglogical(c: usize, cluster: &ClusterSpec, reader: &Reader<'_>) {
+    let (remote, remove) = (cluster.old.is_remote(), "Remove the key.");
+    for (key, is_set, what, hint) in [
+        ("old.version", remote, "a node that has a connection string", "Run an agent on each host."),
+        ("method", !remote && !cluster.is_cloned(), "this method", remove),
+        ("options.ddl", cluster.options.ddl != DdlSpec::Refuse, "DDL during the operation", remove),
+        ("options.resync", !cluster.options.manual_resync, "resynchronization", remove),
+    ] {
+        if is_set {
+            let message = format!("an upgrade from PostgreSQL 9.6 does not support {what}");
+            reader.fault(&format!("cluster[{c}].{key}"), message, hint);
         }
     }
 }

@@ -47,7 +47,9 @@ pub(in crate::plan) fn create_slots(draft: &Draft<'_>, _: &NewNodeSpec) -> Actio
         // PostgreSQL before 17 has no failover slots.
         failover: PgVersion(draft.cluster.old.version).has(Feature::FailoverSlots),
         // They would retain the WAL of a whole logical copy, or of the restore of a snapshot.
-        trailing_slots: draft.cluster.is_cloned() && !draft.cluster.new_replicas().is_empty(),
+        trailing_slots: draft.cluster.is_cloned()
+            && !draft.cluster.uses_pglogical()
+            && !draft.cluster.new_replicas().is_empty(),
     }))
 }
 

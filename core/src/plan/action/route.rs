@@ -56,7 +56,7 @@ pub(in crate::plan) fn monitor_new(draft: &Draft<'_>, node: &NewNodeSpec) -> Act
 fn keep_traffic(draft: &Draft<'_>, node: Node, side: Side, leader: bool) -> KeepTraffic {
     KeepTraffic {
         stays: 0,
-        trailing_slots: true,
+        trailing_slots: !draft.cluster.uses_pglogical(),
         node: Some(node),
         side: side.message(),
         leader,

@@ -6,6 +6,7 @@
 pub(super) mod check;
 pub(super) mod convert;
 pub(super) mod copy;
+pub(super) mod pglogical;
 pub(super) mod remote;
 pub(super) mod replicate;
 pub(super) mod route;

@@ -58,7 +58,7 @@ pub(in crate::plan) fn relink(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Stri
         let mapped = node.tablespaces.iter().find(|map| map.from == location);
         mapped.map_or(location, |map| &map.to).to_owned()
     };
-    let (old, new) = (draft.cluster.old.version, draft.cluster.new.version);
+    let (old, new) = (PgVersion(draft.cluster.old.version), draft.cluster.new.version);
     commands.extend(draft.server.tablespaces.iter().map(|tablespace| {
         let from = at(leader, &tablespace.location);
         format!(

@@ -3,6 +3,7 @@
 //! before: the lines keep their order, and each line matches them as it did. This module only computes the text;
 //! other modules write the files.
 
+mod before_10;
 mod first_match;
 mod included;
 mod own_patroni;
@@ -17,6 +18,7 @@ use pgleap_system::error::{Code, Diagnostic};
 
 use tokens::{Line, Token};
 
+pub use before_10::errors_before_10;
 pub use first_match::method;
 pub use included::{beside, expanded};
 pub use own_patroni::OwnPatroni;
@@ -73,6 +75,8 @@ pub enum Refused {
     NoAgent(String),
     /// The other cluster's subscriptions would be locked out.
     NoLogin(String),
+    /// The same on PostgreSQL 9.6, where they need another kind of line.
+    NoReplicationLogin(String),
     /// Patroni would consider its server dead.
     NoPatroni(String),
 }
@@ -97,6 +101,11 @@ impl Refused {
             Refused::NoLogin(role) => Diagnostic::unspecified(format!("no \"host\" line accepts role \"{role}\""))
                 .with_detail("The subscriptions of the other cluster connect as this role.")
                 .with_hint("Add such a line."),
+            Refused::NoReplicationLogin(role) => {
+                Diagnostic::unspecified(format!("no \"host replication\" line accepts role \"{role}\""))
+                    .with_detail("The subscriptions of the other cluster connect as this role.")
+                    .with_hint("Add such a line.")
+            }
             Refused::NoPatroni(role) => Diagnostic::new(
                 Code::PatroniHbaLineMissing,
                 format!("no \"host\" line accepts role \"{role}\" from this host's own addresses"),
@@ -193,10 +202,16 @@ pub fn narrowed(original: &str, kept: &AllowedClients, answers: &Answers) -> Res
     let mut over_tcp = kept.patroni.over_tcp.clone();
     over_tcp.retain(|user| own.contains(&user));
     let mut unknown = None;
+    // In PostgreSQL 9.6, logical replication matches the word `replication` too, and no other line.
+    let mut senders = if PgVersion(kept.major).needs_pglogical() { kept.logins.clone() } else { Vec::new() };
     for line in tokens::lines(original, kept.major) {
         let (kind, databases, users) = parts(&line)?;
         if databases.iter().any(|name| name.is_keyword("replication")) {
             out.push_str(&written(kind, "replication", &raw(users), &line.rest));
+            if kind != "local" && !rejects(&line.rest) {
+                // A group that cannot be evaluated here keeps its line, so it may admit the role.
+                senders.retain(|role| matches(role, users, line.number, kept.major, answers) == Ok(false));
+            }
         }
         // The word `replication` matches only physical replication (hba.c, check_db).
         let ordinary: Vec<Token> =
@@ -247,7 +262,12 @@ pub fn narrowed(original: &str, kept: &AllowedClients, answers: &Answers) -> Res
     if !agent.open {
         return Err(Refused::NoAgent(kept.superuser.clone()));
     }
-    if let Some((role, _)) = kept.logins.iter().zip(&logins).find(|(_, entry)| !entry.open) {
+    if let Some(role) = senders.pop() {
+        return Err(Refused::NoReplicationLogin(role));
+    }
+    if !PgVersion(kept.major).needs_pglogical()
+        && let Some((role, _)) = kept.logins.iter().zip(&logins).find(|(_, entry)| !entry.open)
+    {
         return Err(Refused::NoLogin(role.clone()));
     }
     out.push_str(&kept.rewind.lines(original, kept.major, answers)?);
@@ -347,6 +367,14 @@ mod tests {
     ) -> Result<Vec<String>, Refused> {
         let answers = answers.iter().map(|(r, n, a)| (((*r).to_owned(), (*n).to_owned()), *a)).collect();
         Ok(narrowed(original, &kept(logins), &answers)?.lines().map(str::to_owned).collect())
+    }
+
+    #[test]
+    fn subscriptions_need_a_replication_line_before_version_10() {
+        let kept = AllowedClients { major: 9, ..kept(&["repl"]) };
+        let narrow = |line: &str| narrowed(&format!("local all all peer\n{line}"), &kept, &Answers::new());
+        assert!(narrow("host replication repl all md5").is_ok());
+        assert_eq!(narrow("host all repl all md5"), Err(Refused::NoReplicationLogin("repl".into())));
     }
 
     const ORIGINAL: &str = "\

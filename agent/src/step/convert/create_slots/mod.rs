@@ -4,12 +4,15 @@
 //! A slot's LSN is the end of the record that made its snapshot consistent. It equals the slot's confirmed
 //! position until the slot is first read (logical.c, `DecodingContextFindStartpoint`), so the step reads it
 //! from there.
+//!
+//! On PostgreSQL 9.6 that record follows a restore point, at which recovery stops.
 
 mod blockers;
 
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::slot::SlotName;
 use pgleap_common::statements;
 use pgleap_postgres::slots::{self, Slot};
@@ -32,6 +35,13 @@ const BLOCKER_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The name of the WAL file begins with the timeline that the server writes.
 const POSITION_QUERY: &str = "SELECT pg_current_wal_flush_lsn()::text AS lsn, \
     ('x' || substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8))::bit(32)::int AS timeline";
+
+/// The name of the restore point at which a node recovers to `target`, the highest LSN of the slots, if its version
+/// cannot stop at an LSN. Every restore point of this name follows all slots, so it does not matter that a repeated
+/// step creates another one. Slots that are created again have another LSN.
+pub(super) fn restore_point(node: &Node, target: Lsn) -> Option<String> {
+    (!PgVersion(node.major).has(Feature::RecoveryTargetLsn)).then(|| format!("pgleap_{:016x}", target.0))
+}
 
 /// See [`CreateSlots`].
 pub struct CreateSlotsStep(pub CreateSlots);
@@ -78,17 +88,19 @@ impl CreateSlotsStep {
                 return Ok(SlotState::Unfinished(pid));
             }
         }
-        reusable_lsn(&slot, wanted, self.0.failover).map(SlotState::Complete).map_err(|why| {
-            StepError::new(
-                Code::DuplicateObject,
-                format!("replication slot \"{}\" already exists and cannot be used", wanted.slot),
-            )
-            .with_detail(why)
-            .with_hint(
-                "Drop the slot and retry, or cancel the operation and start a new one, which uses \
+        reusable_lsn(&slot, wanted, slots::plugin(self.node()?), self.0.failover)
+            .map(SlotState::Complete)
+            .map_err(|why| {
+                StepError::new(
+                    Code::DuplicateObject,
+                    format!("replication slot \"{}\" already exists and cannot be used", wanted.slot),
+                )
+                .with_detail(why)
+                .with_hint(
+                    "Drop the slot and retry, or cancel the operation and start a new one, which uses \
                      different names.",
-            )
-        })
+                )
+            })
     }
 
     /// Returns the timeline and all slots with their LSNs, if every slot exists and a record follows them.
@@ -108,6 +120,30 @@ impl CreateSlotsStep {
         let timeline = row.get::<_, i32>("timeline").cast_unsigned();
         let flushed = sql::lsn(&row, "lsn")?;
         Ok((flushed > highest).then_some(SlotsOutput { slots: complete, timeline }))
+    }
+
+    /// Creates the restore point, if recovery needs one. It is on disk when this function returns.
+    async fn create_restore_point(&self, primary: &Session) -> Result<()> {
+        let mut highest = Lsn::INVALID;
+        for wanted in &self.0.slots {
+            if let SlotState::Complete(lsn) = self.slot_state(primary, wanted).await? {
+                highest = highest.max(lsn);
+            }
+        }
+        let Some(name) = restore_point(self.node()?, highest) else { return Ok(()) };
+        let sql = format!(
+            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_create_restore_point('{name}'); {}; COMMIT",
+            statements::END_SLOTS
+        );
+        primary
+            .batch_execute(&sql)
+            .await
+            .with_context(|| format!("could not create restore point \"{name}\""))
+    }
+
+    /// Whether recovery needs a restore point. No view shows whether an earlier run has created it.
+    fn needs_restore_point(&self) -> Result<bool> {
+        Ok(restore_point(self.node()?, Lsn::INVALID).is_some())
     }
 
     async fn create_all(&self, cx: &Context, primary: &Session) -> Result<()> {
@@ -181,7 +217,8 @@ impl CreateSlotsStep {
                 .await;
             row.with_context(|| "could not prepare the session that creates the slot")?.get(0)
         };
-        let creation = SlotName::Database(&wanted.slot).create(self.0.failover);
+        let creation =
+            SlotName::Database(&wanted.slot).create_with(slots::plugin(self.node()?), self.0.failover);
         let create = session.query_one(&creation, &[]);
         tokio::pin!(create);
         let mut tick = interval(BLOCKER_LOG_INTERVAL);
@@ -221,9 +258,14 @@ impl CreateSlotsStep {
 }
 
 /// The LSN of a slot that an earlier run created, if the slot has not been used since.
-fn reusable_lsn(slot: &Slot, wanted: &DatabaseSlot, failover: bool) -> std::result::Result<Lsn, String> {
-    if !slot.logical || slot.plugin != "pgoutput" || slot.temporary {
-        return Err("It is not a persistent logical slot that uses pgoutput.".to_owned());
+fn reusable_lsn(
+    slot: &Slot,
+    wanted: &DatabaseSlot,
+    plugin: &str,
+    failover: bool,
+) -> std::result::Result<Lsn, String> {
+    if !slot.logical || slot.plugin != plugin || slot.temporary {
+        return Err(format!("It is not a persistent logical slot that uses {plugin}."));
     }
     if failover && !slot.failover {
         return Err("It was created without failover, so it is not synchronized to standbys.".to_owned());
@@ -248,6 +290,7 @@ impl Step for CreateSlotsStep {
     async fn probe(&self, cx: &Context) -> Result<Probe> {
         let primary = self.primary().await?;
         if let Some(slots) = self.all(&primary).await?
+            && !self.needs_restore_point()?
             && wal_guard::remembers(cx, self.node()?, &self.own())?
         {
             return Ok(Probe::Done(Output { kind: Some(output::Kind::Slots(slots)) }));
@@ -276,6 +319,9 @@ impl Step for CreateSlotsStep {
                 }
             }
             return Err(error);
+        }
+        if self.needs_restore_point()? {
+            return self.create_restore_point(&primary).await;
         }
         let emit = primary.query_one(statements::END_SLOTS, &[]).await;
         emit.with_context(|| "could not write the WAL record that marks the recovery target")?;
@@ -319,7 +365,7 @@ impl Step for CreateSlotsStep {
                 continue;
             }
             // The slot does not belong to pgleap, and the probe has refused it. pgleap must not drop it.
-            if !slot.logical || slot.plugin != "pgoutput" || slot.database != wanted.database {
+            if !slot.logical || slot.plugin != slots::plugin(node) || slot.database != wanted.database {
                 continue;
             }
             slots::drop(&server, &wanted.slot, Evidence::Command).await?;
@@ -352,10 +398,10 @@ mod tests {
     #[test]
     fn only_own_unread_slot_is_reused() {
         let wanted = DatabaseSlot { database: "app".into(), slot: "pgleap_abc_5".into(), lsn: 0 };
-        assert_eq!(reusable_lsn(&slot(), &wanted, true), Ok(Lsn(100)));
+        assert_eq!(reusable_lsn(&slot(), &wanted, "pgoutput", true), Ok(Lsn(100)));
         let before_17 = Slot { failover: false, ..slot() };
-        assert_eq!(reusable_lsn(&before_17, &wanted, false), Ok(Lsn(100)));
-        assert!(reusable_lsn(&before_17, &wanted, true).is_err());
+        assert_eq!(reusable_lsn(&before_17, &wanted, "pgoutput", false), Ok(Lsn(100)));
+        assert!(reusable_lsn(&before_17, &wanted, "pgoutput", true).is_err());
         for wrong in [
             Slot { logical: false, ..slot() },
             Slot { plugin: "test_decoding".into(), ..slot() },
@@ -365,7 +411,7 @@ mod tests {
             Slot { wal_status: "unreserved".into(), ..slot() },
             Slot { confirmed: Lsn(0), ..slot() },
         ] {
-            assert!(reusable_lsn(&wrong, &wanted, true).is_err(), "{wrong:?}");
+            assert!(reusable_lsn(&wrong, &wanted, "pgoutput", true).is_err(), "{wrong:?}");
         }
     }
 }

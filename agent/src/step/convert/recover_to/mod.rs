@@ -6,7 +6,10 @@
 //! Decoding returns exactly the commits whose record starts there or later (snapbuild.c,
 //! `SnapBuildXactNeedsSkip`). So no transaction is lost, and none is applied twice.
 //!
-//! The step passes all settings on the command line, or in `recovery.conf` for version 11. They apply until the
+//! PostgreSQL 9.6 stops at a restore point after the target instead. The step reports the end of that record, and the
+//! subscriptions start there.
+//!
+//! The step passes all settings on the command line, or in `recovery.conf` before 12. They apply until the
 //! server is stopped for its upgrade.
 
 mod settings;
@@ -18,7 +21,7 @@ use async_trait::async_trait;
 use pgleap_host::pg::ctl::{self, ServerState, StopMode};
 use pgleap_host::pg::server_log::ServerLog;
 use pgleap_host::pg::startup::{self, Startup};
-use pgleap_host::pg::{control, history, marker, standby};
+use pgleap_host::pg::{control, history, marker, recovery_conf, standby};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::upstream;
 use pgleap_proto::Lsn;
@@ -28,6 +31,7 @@ use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 
+use super::create_slots::restore_point;
 use crate::step::{Probe, Step};
 
 /// The step fails if recovery makes no progress for this long, and WAL is missing.
@@ -108,11 +112,21 @@ impl RecoverToStep {
 
     fn check_not_past(&self, position: Lsn, what: &str) -> Result<()> {
         let target = self.target()?;
-        if position <= target {
+        if position <= target || self.stops_at_restore_point()? {
             return Ok(());
         }
         let why = format!("{what} up to {position}, past the start of the slots at {target}");
         Err(self.diverged(&why)?)
+    }
+
+    /// Whether the node was given its restore point before it passed the target, so that it cannot have missed it. The
+    /// server renames the file shortly before its promotion.
+    fn stops_at_restore_point(&self) -> Result<bool> {
+        let Some(name) = restore_point(self.node()?, self.target()?) else { return Ok(false) };
+        let (data_dir, wanted) = (self.data_dir()?, [("recovery_target_name", name.as_str())]);
+        Ok(["recovery.conf", "recovery.done"]
+            .iter()
+            .any(|file| recovery_conf::contains(&data_dir.join(file), &wanted)))
     }
 
     fn check_history(&self, timeline: u32) -> Result<history::Fork> {
@@ -123,7 +137,11 @@ impl RecoverToStep {
                 .with_code(Code::SeedDiverged)
                 .with_hint("The node must be recreated. Cancel the operation and start a new one.")
         })?;
-        match fork.check_stopped_at(self.target()?) {
+        let checked = match restore_point(self.node()?, self.target()?) {
+            Some(point) => fork.check_stopped_at_restore_point(&point),
+            None => fork.check_stopped_at(self.target()?),
+        };
+        match checked {
             Ok(()) => Ok(fork),
             Err(why) => Err(self.diverged(&why)?),
         }
@@ -131,19 +149,19 @@ impl RecoverToStep {
 
     /// Whether this step has started the running server, which is in recovery, with this target.
     async fn has_recovery_target(&self, session: &Session) -> Result<bool> {
-        let target = self.target()?.to_string();
+        let (name, target) = settings::target_setting(self.node()?, self.target()?);
         let wanted = [
-            ("recovery_target_lsn", target.as_str()),
+            (name, target.as_str()),
             ("recovery_target_inclusive", "off"),
             ("recovery_target_action", "promote"),
         ];
-        standby::has_settings(self.node()?, session, &wanted).await
+        Ok(self.stops_at_restore_point()? || standby::has_settings(self.node()?, session, &wanted).await?)
     }
 
     /// Whether this step has started the promoted server. Otherwise something in it could write or archive.
     async fn is_guarded(&self) -> Result<bool> {
         let session = sql::connect_any(self.node()?).await?;
-        let sql = "SELECT current_setting('max_logical_replication_workers') = '0' \
+        let sql = "SELECT coalesce(current_setting('max_logical_replication_workers', true), '0') = '0' \
                    AND current_setting('archive_mode') = 'off' AND current_setting('synchronous_standby_names') = ''";
         Ok(session
             .query_one(sql, &[])
@@ -158,7 +176,7 @@ impl RecoverToStep {
         let hba = settings::write_fence(cx, node).await?;
         let settings = settings::of(node, upstream, &self.0.slot, self.target()?, hba.as_deref()).await?;
         let settings: Vec<(&str, &str)> = settings.iter().map(|(k, v)| (*k, v.as_str())).collect();
-        ctl::manager(node).launch(&settings).await
+        standby::launch(node, upstream, &settings).await
     }
 
     async fn wait_until_promoted(&self, cx: &Context, log: &ServerLog) -> Result<()> {
@@ -199,7 +217,7 @@ impl RecoverToStep {
                 has_wal = now.may_pass(target, stall.elapsed());
                 let from = *from.get_or_insert(last);
                 cx.report.progress(
-                    last.since(from),
+                    last.min(target).since(from),
                     target.since(from),
                     "bytes",
                     "recovering to the target LSN",
@@ -316,7 +334,8 @@ impl Step for RecoverToStep {
             fork.parent, fork.switch, fork.reason
         );
         cx.report.log("pgleap", evidence.clone());
-        let recovered = RecoveredOutput { lsn: target.0, timeline, evidence };
+        let start = if restore_point(self.node()?, target).is_some() { fork.switch } else { target };
+        let recovered = RecoveredOutput { lsn: start.0, timeline, evidence };
         Ok(Output { kind: Some(output::Kind::Recovered(recovered)) })
     }
 
@@ -329,7 +348,7 @@ impl Step for RecoverToStep {
         if manager.state().await? != ServerState::Stopped {
             manager.stop(StopMode::Fast).await?;
         }
-        pgleap_host::pg::recovery_conf::set_overrides(node, &[])?;
+        recovery_conf::set_overrides(node, &[])?;
         let data_dir = self.data_dir()?;
         let left_standby = standby::is_configured(data_dir);
         if data_dir.exists() && !left_standby && !marker::made_by_operation(cx, data_dir)? {

@@ -12,6 +12,7 @@ use pgleap_system::context::Context;
 use pgleap_system::error::{Code, Result, WithContext};
 
 use super::fence_path;
+use crate::step::convert::create_slots::restore_point;
 
 /// Libraries that start jobs as soon as a server is promoted. The old primary would not have what these jobs
 /// write here.
@@ -78,7 +79,7 @@ pub(super) async fn of(
     let mut settings: Vec<(&'static str, String)> =
         standby::start_settings().into_iter().map(|(k, v)| (k, v.to_owned())).collect();
     settings.extend(fixed(node.major, target).into_iter().map(|(k, v)| (k, v.to_owned())));
-    settings.push(("recovery_target_lsn", target.to_string()));
+    settings.push(target_setting(node, target));
     settings.push(("primary_conninfo", standby::primary_conninfo(node, upstream)));
     settings.push(("primary_slot_name", slot.to_owned()));
     if let Some(without) = without_schedulers(&libraries) {
@@ -88,6 +89,14 @@ pub(super) async fn of(
         settings.push(("hba_file", hba.to_owned()));
     }
     Ok(settings)
+}
+
+/// The setting that names where recovery stops.
+pub(super) fn target_setting(node: &Node, target: Lsn) -> (&'static str, String) {
+    match restore_point(node, target) {
+        Some(name) => ("recovery_target_name", name),
+        None => ("recovery_target_lsn", target.to_string()),
+    }
 }
 
 fn fixed(major: u32, target: Lsn) -> Vec<(&'static str, &'static str)> {

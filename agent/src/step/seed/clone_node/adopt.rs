@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_host::pg::{control, marker, standby};
 use pgleap_postgres::{sql, upstream};
@@ -35,8 +36,9 @@ pub(super) async fn check(
         return Err(refuse("it is not a PostgreSQL data directory".to_owned()));
     }
     let version = std::fs::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
-    if version.trim() != node.major.to_string() {
-        return Err(refuse(format!("it belongs to PostgreSQL {}, not {}", version.trim(), node.major)));
+    let major = PgVersion(node.major).to_string();
+    if version.trim() != major {
+        return Err(refuse(format!("it belongs to PostgreSQL {}, not {major}", version.trim())));
     }
     let control = control::read(node, data_dir).await.map_err(|error| refuse(error.to_string()))?;
     let wanted = match system_identifier {

@@ -45,9 +45,10 @@ impl CloneNodeStep {
         Ok(Path::new(&self.node()?.data_dir))
     }
 
-    /// The node to copy on this host, if the agent may read its files.
+    /// The node to copy on this host, if the agent may read its files. A temporary slot retains the copy's WAL.
     fn neighbor(&self, cx: &Context) -> Option<&Node> {
-        self.0.neighbor.as_ref().filter(|node| cx.config.allows(Path::new(&node.data_dir)))
+        let neighbor = self.0.neighbor.as_ref().filter(|node| cx.config.allows(Path::new(&node.data_dir)));
+        neighbor.filter(|node| PgVersion(node.major).has(Feature::TemporarySlots))
     }
 
     fn is_needed(&self) -> bool {
@@ -115,11 +116,11 @@ impl CloneNodeStep {
     }
 
     fn basebackup(&self, origin: &Origin, source: Option<&Conninfo>) -> Result<Program> {
-        let (node, upstream) = (self.node()?, source.unwrap_or(self.upstream()?));
+        let (node, upstream) = upstream::for_libpq(self.node()?, source.unwrap_or(self.upstream()?));
         let moved = origin.tablespaces.iter().filter(|space| space.from != space.to);
-        Ok(program(node, "pg_basebackup")
-            .args(["-D", &node.data_dir, "-d", &conninfo(upstream, None, &node.name)])
-            .args(["--checkpoint=fast", "--wal-method=stream", "--no-password"])
+        Ok(program(&node, "pg_basebackup")
+            .args(["-D", &node.data_dir, "-d", &conninfo(&upstream, None, &node.name)])
+            .args(["--checkpoint=fast", "-Xstream", "--no-password"])
             .args(PgVersion(node.major).has(Feature::BackupManifests).then_some("--no-manifest"))
             .args(["--progress", "--verbose"])
             .args(source.is_none().then_some(["--slot", &self.0.slot]).into_iter().flatten())
@@ -254,6 +255,10 @@ impl CloneNodeStep {
                 .sum::<std::io::Result<u64>>()
         });
         let bytes = measured.await.with_context(context)?.with_context(context)?;
+        // pg_basebackup of 9.6 does not sync what it writes.
+        if PgVersion(node.major).needs_pglogical() {
+            cx.jobs.run("sync", &program(node, "initdb").args(["--sync-only", "-D", &node.data_dir])).await?;
+        }
         // Comes last: the ownership file in the directory says that all of this is done.
         Record { bytes, undoing: false, ..record.clone() }.complete(data_dir)?;
         cx.report.log("pgleap", format!("cloned {} into \"{}\"", preflight::megabytes(bytes), node.data_dir));

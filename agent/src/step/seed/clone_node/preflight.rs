@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_postgres::upstream::{self, Identity};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::context::Context;
@@ -57,9 +58,9 @@ pub(in crate::step) async fn inspect_upstream(
         )
         .with_detail(format!(
             "The server is PostgreSQL {}, but the binaries in \"{}\" are PostgreSQL {}.",
-            identity.version_num / 10_000,
+            PgVersion(identity.version_num / 10_000),
             node.bin_dir,
-            node.major
+            PgVersion(node.major)
         ))
         .with_hint(
             "Cancel the operation, correct bin_dir in the fleet file, apply the file, and start a \

@@ -47,6 +47,21 @@ WHERE p.partstrat = 'r' AND (
               WHERE a.attrelid = c.oid AND a.attnum = ANY (p.partattrs)))
 ORDER BY 1";
 
+/// Hash indexes of PostgreSQL 9.6 have another format, so `pg_upgrade` marks them as invalid.
+const INVALID_HASH_INDEXES: &str = "
+SELECT format('%I.%I', n.nspname, x.relname)
+FROM pg_index i JOIN pg_class x ON x.oid = i.indexrelid JOIN pg_namespace n ON n.oid = x.relnamespace
+JOIN pg_am m ON m.oid = x.relam
+WHERE m.amname = 'hash' AND x.relpersistence <> 't' AND NOT i.indisvalid
+ORDER BY pg_relation_size(i.indrelid) DESC, 1";
+
+/// The hash indexes that `pg_upgrade` has left unusable, quoted and qualified.
+pub(super) async fn invalid_hash(session: &Session) -> Result<Vec<String>> {
+    let rows = session.query(INVALID_HASH_INDEXES, &[]).await;
+    let rows = rows.with_context(|| "could not list the hash indexes")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
 /// The indexes that a rebuild corrects, quoted and qualified.
 pub(super) async fn of(session: &Session, collations: &[u32]) -> Result<Vec<String>> {
     names(session, INDEXES, collations).await

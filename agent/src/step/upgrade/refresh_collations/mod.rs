@@ -7,6 +7,8 @@
 //! before 15 a database has no recorded version. So the coordinator has queried the old primary for its
 //! recorded and its actual versions.
 //!
+//! After an upgrade from 9.6, it also rebuilds the hash indexes.
+//!
 //! Nothing writes here yet: the subscriptions come later, and the node is fenced. So a plain REINDEX blocks
 //! no client. If the step is interrupted, it does everything again, because it records the versions last.
 
@@ -92,6 +94,9 @@ impl Step for RefreshCollationsStep {
         if let Some(done) = settled.clone().filter(|_| self.node().is_ok_and(Node::is_remote)) {
             return Ok(Probe::Done(output(done)));
         }
+        if !self.hash_indexes().await?.is_empty() {
+            return Ok(Probe::Ready);
+        }
         let unrecorded = self.unrecorded_databases().await?;
         if self.affected(settled.is_none()).await?.is_empty() && unrecorded.is_empty() {
             return Ok(Probe::Done(output(settled.unwrap_or_default())));
@@ -120,6 +125,11 @@ impl Step for RefreshCollationsStep {
                 cx.report.log("pgleap", warning.clone());
                 done.left.push(warning);
             }
+        }
+        let hashes = self.hash_indexes().await?;
+        if !hashes.is_empty() {
+            self.rebuild(cx, &hashes).await?;
+            cx.report.log("pgleap", format!("rebuilt {}", count(hashes.len(), "hash index", "hash indexes")));
         }
         self.rebuild(cx, &stale).await?;
         done.rebuilt += stale.len() as u64;
@@ -204,6 +214,20 @@ impl RefreshCollationsStep {
             if !collations.is_empty() {
                 all.push(Affected { database, collations });
             }
+        }
+        Ok(all)
+    }
+
+    /// The hash indexes that still have the format of PostgreSQL 9.6, each with its database.
+    async fn hash_indexes(&self) -> Result<Vec<(String, String)>> {
+        let node = self.node()?;
+        let mut all = Vec::new();
+        if !node.pglogical {
+            return Ok(all);
+        }
+        for database in databases(&sql::connect_any(node).await?).await? {
+            let found = indexes::invalid_hash(&sql::connect(node, &database).await?).await?;
+            all.extend(found.into_iter().map(|index| (database.clone(), index)));
         }
         Ok(all)
     }

@@ -1,0 +1,134 @@
+//! The only subscription of a database. Its replication origin has the name of its slot.
+
+use std::time::Duration;
+
+use pgleap_common::pg_version::Feature;
+use pgleap_common::quote::{conninfo, conninfo_value};
+use pgleap_common::statements::{self, schema_of};
+use pgleap_proto::Lsn;
+use pgleap_proto::node::Conninfo;
+use pgleap_proto::step::DatabaseSlot;
+use pgleap_system::error::{Result, WithContext};
+use pgleap_system::wait::Wait;
+use serde_json::{Value, json};
+
+use super::extension;
+use crate::remote;
+use crate::sql::{Session, ident, literal};
+
+/// An expression for the name of the replication origin.
+pub const ORIGIN: &str = "(SELECT sub_slot_name::text FROM pglogical.subscription)";
+
+/// The connection string that a native subscription `$1` would have.
+pub(crate) const CONNINFO: &str = "SELECT if_dsn FROM pglogical.node_interface, pglogical.subscription \
+    WHERE if_name = 'requested' AND sub_name::text = $1";
+
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+const WORKER: &str = "SELECT FROM pg_stat_activity \
+    WHERE datname = current_database() AND backend_type = 'logical replication worker'";
+
+const DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
+
+const LABEL: &str = "(SELECT 'pgleap pglogical ' || oid FROM pg_database WHERE datname = current_database())";
+
+/// By default, pglogical overwrites a row with the same key, and only logs a missing one.
+const CONFLICT_SETTINGS: [&str; 2] = ["pglogical.conflict_resolution", "pglogical.conflict_log_level"];
+
+/// Rows are sent as text, and pglogical would accept the publisher's defaults.
+const PORTABLE: &str = "options='-c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3'";
+
+/// Updates what [other queries](super::catalogs) see.
+fn record(fields: &Value) -> String {
+    let fields = literal(&fields.to_string());
+    format!(
+        "UPDATE pg_shseclabel SET label = (label::jsonb || {fields})::text WHERE classoid = 0 AND provider = {LABEL}"
+    )
+}
+
+/// Before version 10, libpq has no parameter for a password file.
+fn connection(session: &Session, name: &str, publisher: &Conninfo, slot: &DatabaseSlot) -> String {
+    if session.version().has(Feature::ConninfoLists) {
+        return format!("{} {PORTABLE}", statements::subscription_conninfo(publisher, slot, name));
+    }
+    let plain =
+        Conninfo { passfile: String::new(), target_session_attrs: String::new(), ..publisher.clone() };
+    let mut text = format!("{} {PORTABLE}", conninfo(&plain, Some(&slot.database), name));
+    if let Ok(password) = remote::password(publisher, &slot.database) {
+        text += &format!(" password={}", conninfo_value(&password));
+    }
+    text
+}
+
+/// Creates it, disabled and without a position or a publisher.
+pub async fn create(session: &Session, name: &str, publication: &str, slot: &DatabaseSlot) -> Result<()> {
+    let fields = json!({"name": name, "publication": publication, "slot": slot.slot, "origin": slot.slot, "enabled": false});
+    let settings =
+        CONFLICT_SETTINGS.map(|setting| statements::set_of_database(&slot.database, setting, "error"));
+    let (extension, origin) = (extension::creation(session).await?, literal(&slot.slot));
+    let all = format!(
+        "{extension}; {}; INSERT INTO pg_shseclabel VALUES (0, 0, {LABEL}, {}); \
+         INSERT INTO pglogical.subscription VALUES ({DATABASE}, {}, 2, 1, 2, 1, false, {origin}, ARRAY[{}], '{{all}}', \
+           '0', true); \
+         INSERT INTO pglogical.local_sync_status VALUES ('i', {DATABASE}, NULL, NULL, 'r', '0/0'); \
+         SELECT pg_replication_origin_create({origin})",
+        settings.join("; "),
+        literal(&fields.to_string()),
+        literal(name),
+        literal(publication)
+    );
+    session.batch_execute(&all).await.with_context(|| {
+        format!("could not create pglogical subscription \"{name}\" in database \"{}\"", slot.database)
+    })
+}
+
+/// Sets the publisher for the next worker. A password is passed as a parameter, so that no error shows it.
+pub(crate) async fn redirect(
+    session: &Session,
+    name: &str,
+    publisher: &Conninfo,
+    slot: &DatabaseSlot,
+) -> Result<()> {
+    let update = "UPDATE pglogical.node_interface SET if_dsn = CASE if_name WHEN 'other' THEN $1::text ELSE $2 END \
+        WHERE if_nodeid = 2";
+    let requested = statements::subscription_conninfo(publisher, slot, name);
+    let updated = session.execute(update, &[&connection(session, name, publisher, slot), &requested]).await;
+    updated.map(drop).with_context(|| "could not set the connection string")
+}
+
+/// The statements that enable or disable it. Their commit terminates a running worker, and wakes the manager of workers.
+pub(crate) fn set_enabled(name: &str, enabled: bool) -> String {
+    let action = if enabled { "enable" } else { "disable" };
+    let block = format!("BEGIN PERFORM pglogical.alter_subscription_{action}({}); END", literal(name));
+    format!("DO {}; {}", literal(&block), record(&json!({"enabled": enabled})))
+}
+
+/// The statement that records whether it has a slot. pglogical itself keeps the name.
+pub(crate) fn set_slot(slot: Option<&str>) -> String {
+    record(&json!({"slot": slot}))
+}
+
+/// The statement that sets its position.
+pub(crate) fn advance(lsn: Lsn) -> String {
+    format!("SELECT pg_replication_origin_advance({ORIGIN}, '{lsn}')")
+}
+
+/// Stops and removes it.
+pub(crate) async fn remove(session: &Session, name: &str) -> Result<()> {
+    let context = || format!("could not disable pglogical subscription \"{name}\"");
+    session.batch_execute(&set_enabled(name, false)).await.with_context(context)?;
+    // If the worker stays, dropping its origin fails.
+    let wait = Wait::of(EXIT_TIMEOUT);
+    while session.execute(WORKER, &[]).await.with_context(context)? > 0 && wait.again().await {}
+    let row = session.query_one("SELECT current_database()::text", &[]).await;
+    let database = ident(row.with_context(|| "could not read the name of the database")?.get(0));
+    let settings = CONFLICT_SETTINGS.map(|setting| format!("ALTER DATABASE {database} RESET {setting}"));
+    let statements = format!(
+        "{}; DELETE FROM pg_shseclabel WHERE classoid = 0 AND provider = {LABEL}; \
+         SELECT pg_replication_origin_drop({ORIGIN}); \
+         DELETE FROM pglogical.local_sync_status; DELETE FROM pglogical.subscription; \
+         UPDATE pglogical.node_interface SET if_dsn = ''",
+        settings.join("; ")
+    );
+    extension::release(session, schema_of(name), &statements).await
+}
