@@ -139,12 +139,13 @@ async fn scrape(address: &str) -> Result<String> {
 /// Validates the metrics pages and the packaged rules with promtool.
 async fn promtool_accepts_metrics(scenario: &Scenario) -> Result<()> {
     /// A healthy operation that is ready for switchover has none of these.
-    const TRANSIENT: [&str; 6] = [
+    const TRANSIENT: [&str; 7] = [
         "pgleap_operation_code",
         "pgleap_pooler_waiting_clients",
         "pgleap_operation_step",
         "pgleap_operation_problems",
         "pgleap_switchover_stage",
+        "pgleap_task_last_error_timestamp_seconds",
         "pgleap_wal_disk_full_seconds",
     ];
     let (fleet, base) = (&scenario.fleet, &scenario.fleet.base);
