@@ -152,7 +152,7 @@ $(GROUPS:%=test-%): test-%: build-tests
 	tests/nextest.sh $* $(TEST)
 
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
-test-agent: setup-oldest-major setup-newest-major setup-pgvector
+test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
 test-ci: setup-browser setup-hosts setup-newest-release
 test-clients: setup-addresses

@@ -17,8 +17,10 @@ use std::sync::Arc;
 
 use pgleap_agent::server::{Server, prepare};
 use pgleap_agent::step;
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::{self, Role};
 use pgleap_host::fence;
+use pgleap_postgres::dialect::Dialect;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::{FencingToken, StepRequest, Verb, finished::Outcome, step_event};
 use pgleap_proto::node::Node;
@@ -56,8 +58,9 @@ impl SmallDisk {
             .args(["-t", "tmpfs", "-o", &format!("size={MB}m,mode=1777"), "none"])
             .arg(at));
         server.run("pg_ctl", &["-D", &server.node.data_dir, "-m", "fast", "-w", "-s", "stop"]);
-        run(support::as_ordinary_user("mv").arg(data.join("pg_wal")).arg(at.join("wal")));
-        run(support::as_ordinary_user("ln").arg("-s").arg(at.join("wal")).arg(data.join("pg_wal")));
+        let wal = pgleap_postgres::LocalHost::wal_dir_in(data);
+        run(support::as_ordinary_user("mv").arg(&wal).arg(at.join("wal")));
+        run(support::as_ordinary_user("ln").arg("-s").arg(at.join("wal")).arg(&wal));
         let log = data.join("server.log");
         server
             .run("pg_ctl", &["-D", &server.node.data_dir, "-l", log.to_str().unwrap(), "-w", "-s", "start"]);
@@ -196,7 +199,7 @@ impl Agent {
     async fn observed(&self, server: &Cluster, disk: &SmallDisk) -> KeptWal {
         let sql = "SELECT count(*), coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint FROM pg_replication_slots \
                    WHERE slot_name IN ('n1', 'pgleap_aaaaaa_5')";
-        let now = server.sql("postgres", sql);
+        let now = server.sql("postgres", &Dialect::new(PgVersion(server.node.major), false).adapt(sql));
         let (slots, bytes) = now.trim().split_once('|').unwrap();
         let (slots, bytes): (usize, u64) = (slots.parse().unwrap(), bytes.parse().unwrap());
         let mut observed = None;
@@ -309,6 +312,26 @@ async fn slots_are_dropped_before_they_fill_the_disk() {
     assert_eq!(slots(&server), "backup pgleap_bbbbbb_5");
     let log = std::fs::read_to_string(Path::new(&node.data_dir).join("server.log")).unwrap();
     assert!(!log.contains("No space left on device") && !log.contains("PANIC"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn version_9_6_keeps_its_disk_too() {
+    if !may_mount() {
+        return;
+    }
+    let configuration = "wal_level = logical\nmin_wal_size = 32MB\nmax_wal_size = 64MB\nmax_replication_slots = 2\n\
+        shared_preload_libraries = pglogical";
+    let mut server = Cluster::start("o1", 9, &binaries(9), configuration);
+    server.node.pglogical = true;
+    let (disk, agent) = (SmallDisk::under(&server), Agent::start().await);
+    assert_eq!(agent.step(OPERATION, Verb::Do, 1, &create_logical_slot(&server)).await, None);
+    assert_eq!(slots(&server), "pgleap_aaaaaa_5");
+    while agent.observed(&server, &disk).await.released.is_none() {
+        let written = write(&server);
+        assert!(written.status.success(), "{}", String::from_utf8_lossy(&written.stderr));
+    }
+    eventually("the slot is dropped", async || slots(&server).is_empty()).await;
+    eventually("disk space is free again", async || disk.free() > (MB << 20) / 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,7 +87,12 @@ async fn settings(node: &Node, session: &Session) -> Result<Vec<ConfigurationIte
     let rows = session.query(SETTINGS, &[]).await.with_context(|| "could not read the settings")?;
     let setting = |row: &tokio_postgres::Row| {
         let (name, text): (&str, Option<&str>) = (row.get(0), row.get(2));
-        let mut item = item(name, &row.get::<_, &str>(1).replace(&node.data_dir, "$PGDATA"), row.get(3));
+        // It is a Boolean in PostgreSQL 9.6.
+        let value = match (name, row.get(1)) {
+            ("password_encryption", "on") => "md5",
+            (_, value) => value,
+        };
+        let mut item = item(name, &value.replace(&node.data_dir, "$PGDATA"), row.get(3));
         // Two major versions may print the same text differently.
         item.digests.extend(text.map(digest));
         classify(&mut item, text.is_some(), (row.get(4), row.get(5)));

@@ -107,7 +107,7 @@ BEGIN
   END IF;
   IF NOT FOUND THEN
     RETURN;
-  ELSIF current_setting('pgleap.local', true) IS DISTINCT FROM 'on'
+  ELSIF coalesce(current_setting('pgleap.local', true), '') NOT IN ('on', 'internal')
     OR NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user)
   THEN
     RAISE SQLSTATE 'PGLEA' USING MESSAGE = format('pgleap: %s is refused during an upgrade from PostgreSQL 9.6', TG_TAG),

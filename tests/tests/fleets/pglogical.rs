@@ -97,6 +97,7 @@ async fn begin(mut options: Options, new: &str) -> Result<Option<Scenario>> {
 
 /// Adds the status and the last errors of the servers and agents to a failure.
 async fn conclude(mut scenario: Scenario, result: Result<()>) -> Result<()> {
+    let result = result.and_then(|()| no_statement_was_unknown(&scenario));
     if result.is_ok() {
         scenario.fleet.passed();
         return Ok(());
@@ -111,6 +112,21 @@ async fn conclude(mut scenario: Scenario, result: Result<()>) -> Result<()> {
         }
     }
     scenario.explain(result).await
+}
+
+/// A background task has to fail for a while before the status shows it.
+fn no_statement_was_unknown(scenario: &Scenario) -> Result<()> {
+    for entry in std::fs::read_dir(scenario.fleet.base.join("log"))? {
+        let text = String::from_utf8_lossy(&std::fs::read(entry?.path()).unwrap_or_default()).into_owned();
+        let is_unknown = |line: &&str| {
+            ["does not exist at character", "syntax error", "unrecognized configuration"]
+                .iter()
+                .any(|words| line.contains(" pgleap@") && line.contains(words))
+        };
+        let unknown = text.lines().find(is_unknown);
+        ensure!(unknown.is_none(), "{unknown:?}");
+    }
+    Ok(())
 }
 
 async fn prepare_for_switchover(scenario: &Scenario) -> Result<()> {

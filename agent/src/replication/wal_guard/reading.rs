@@ -26,7 +26,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVER: &str = "SELECT (CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), \
       pg_last_wal_replay_lsn()) \
       ELSE pg_current_wal_lsn() END)::text AS lsn, \
-    least((SELECT redo_lsn FROM pg_control_checkpoint()), \
+    least((SELECT coalesce(to_jsonb(c) ->> 'redo_lsn', to_jsonb(c) ->> 'redo_location')::pg_lsn \
+        FROM pg_control_checkpoint() AS c), \
       (SELECT (array_agg(restart_lsn ORDER BY restart_lsn))[1] FROM pg_replication_slots \
         WHERE regexp_replace(slot_name, '_(s[0-9]+of|p)[0-9]+$', '') <> ALL ($1::text[])))::text AS needed, \
     @wal_keep_bytes() AS keep, pg_size_bytes(current_setting('wal_segment_size')) AS segment, \

@@ -31,6 +31,7 @@ use crate::replication::continuity::{self, own_slots};
 use crate::replication::globals;
 use crate::replication::wal_guard::{self, OwnSlot, trailing_slots};
 use crate::step::convert::clean_promoted::RECORD;
+use crate::step::upgrade::refresh_collations;
 use crate::step::{Probe, Step};
 
 /// See [`KeepTraffic`].
@@ -198,7 +199,7 @@ impl Step for KeepTrafficStep {
         }
         // From now on the data directory is an ordinary one, and no undo may remove it.
         if cx.finishing && stays && marker::made_by_operation(cx, Path::new(&node.data_dir))? {
-            for name in [marker::FILE, log_target::START_LOG, RECORD] {
+            for name in [marker::FILE, log_target::START_LOG, RECORD, refresh_collations::RECORD] {
                 let file = Path::new(&node.data_dir).join(name);
                 pgleap_system::durable::remove(&file)
                     .with_context(|| format!("could not remove \"{}\"", file.display()))?;

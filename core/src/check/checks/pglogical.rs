@@ -33,7 +33,11 @@ const WARNINGS: [(&str, &str); 2] = [
     ),
 ];
 
-const NOTES: [(&str, &str); 4] = [
+const NOTES: [(&str, &str); 5] = [
+    (
+        "a conflict stops replication, and only a validation finds transactions that were skipped by moving a slot or an origin",
+        "Do not write on the subscriber, and do not advance pgleap's slots.",
+    ),
     (
         "a switchover does not hand over large objects, unlogged tables, logical slots or subscriptions",
         "It names those that exist, and needs --accept for them.",
@@ -44,7 +48,7 @@ const NOTES: [(&str, &str); 4] = [
     ),
     (
         "the password for reverse replication is stored in table pglogical.node_interface of the old cluster",
-        "Dumps and backups contain it, so change it after the operation.",
+        "Physical backups contain it, and so does the server log if a connection fails. Change it after the operation.",
     ),
     (
         "one worker applies the changes of a database, without streams or prefetching, and decoding has bugs that were fixed only in later major versions",
@@ -140,7 +144,7 @@ fn settings(subject: &str, server: &ServerFacts, workers: i64) -> Vec<Problem> {
         }
         None => problems.push(Problem::warning(
             subject,
-            "could not check that pglogical is preloaded",
+            "could not check that shared_preload_libraries includes pglogical",
             "Connect as a superuser.",
         )),
     }

@@ -37,7 +37,7 @@ use crate::step::{Probe, Step};
 
 /// A file in the data directory which says that this step has dealt with the old primary's versions. No
 /// catalog records that.
-const RECORD: &str = "pgleap.collations";
+pub(in crate::step) const RECORD: &str = "pgleap.collations";
 
 /// See [`RefreshCollations`].
 pub struct RefreshCollationsStep(pub RefreshCollations);
