@@ -88,7 +88,8 @@ impl<'a> SlotName<'a> {
         };
         let options = if failover { ", failover => true" } else { self.lifetime() };
         format!(
-            "SELECT lsn::text AS lsn FROM pg_create_{kind}_replication_slot({}, {argument}{options}) AS created(name, lsn)",
+            "SELECT lsn::text AS lsn FROM pg_create_{kind}_replication_slot({}, {argument}{options}) \
+             AS created(name, lsn)",
             self.sql()
         )
     }

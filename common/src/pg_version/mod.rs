@@ -91,8 +91,6 @@ features! {
         ExtendedStatistics: "`CREATE STATISTICS`.",
         HbaRules: "The view `pg_hba_file_rules`.",
         IdentityColumns: "Identity columns.",
-        LoggedHashIndexes: "Hash indexes are written to the WAL, and have their present format.",
-        MonitoringRoles: "`pg_monitor` and its members.",
         Partitioning: "Partitioned tables.",
         RecoveryTargetLsn: "`recovery_target_lsn`.",
         RestrictivePolicies: "`CREATE POLICY … AS RESTRICTIVE`.",

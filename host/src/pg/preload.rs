@@ -2,18 +2,10 @@
 
 use std::path::Path;
 
-use pgleap_common::patroni::PATCH;
-use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
-use pgleap_system::context::Context;
-use pgleap_system::error::{Code, Result, StepError, WithContext};
-use serde_json::{Value, json};
+use pgleap_system::error::{Code, Result, StepError};
 
-use crate::fence::schedulers::stem;
-use crate::patroni::rest;
-use crate::pg::{auto_conf, program};
-
-const SETTING: &str = "shared_preload_libraries";
+use crate::pg::program;
 
 /// The names in a list, read as `SplitDirectoriesString` (varlena.c) does: commas, blanks, double quotes.
 pub fn split(list: &str) -> Vec<String> {
@@ -56,35 +48,6 @@ pub async fn check(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
     Err(whole.with_code(Code::SettingRejected).context(context))
 }
 
-/// Makes a running node start without pglogical the next time. It changes the setting where the node has it from.
-pub async fn remove_pglogical(cx: &Context, node: &Node) -> Result<()> {
-    let context = || format!("could not remove pglogical from {SETTING} of node {}", node.name);
-    if let Some(patroni) = &node.patroni {
-        let rest = rest(&cx.config, patroni)?;
-        let dynamic: Value = rest.get("/config").await.with_context(context)?;
-        if let Some(list) = dynamic["postgresql"]["parameters"][SETTING].as_str().and_then(without_pglogical)
-        {
-            let patch = json!({"postgresql": {"parameters": {"shared_preload_libraries": list}}});
-            rest.change(PATCH, "/config", &patch).await.map(drop).with_context(context)?;
-        }
-    }
-    let last = "SELECT sourcefile, setting FROM pg_file_settings WHERE lower(name) = 'shared_preload_libraries' \
-                ORDER BY seqno DESC LIMIT 1";
-    let row = sql::connect_any(node).await?.query_opt(last, &[]).await.with_context(context)?;
-    let Some(row) = row else { return Ok(()) };
-    let Some(list) = without_pglogical(row.get(1)) else { return Ok(()) };
-    auto_conf::edit_file(cx.confine(row.get(0))?, &[(SETTING, Some(list.as_str()))])?;
-    cx.report.log("pgleap", format!("node {} will not load pglogical after its next restart", node.name));
-    Ok(())
-}
-
-/// `None` if the list does not name it.
-fn without_pglogical(list: &str) -> Option<String> {
-    let all = Vec::from_iter(list.split(',').map(str::trim));
-    let kept = Vec::from_iter(all.iter().copied().filter(|name| stem(name.trim_matches('"')) != "pglogical"));
-    (kept.len() < all.len()).then(|| kept.join(", "))
-}
-
 async fn load(node: &Node, data_dir: &Path, list: &str) -> Result<()> {
     let postgres = program(node, "postgres").arg("-D").arg(data_dir.to_string_lossy());
     let list = format!("shared_preload_libraries={list}");
@@ -108,13 +71,6 @@ fn missing(node: &Node, library: &str, error: &StepError) -> StepError {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_pglogical_is_removed() {
-        assert_eq!(without_pglogical("a,\"$libdir/pglogical\", b").as_deref(), Some("a, b"));
-        assert_eq!(without_pglogical("pglogical").as_deref(), Some(""));
-        assert_eq!(without_pglogical("pglogical_ticker"), None);
-    }
 
     #[test]
     fn splits_as_the_server_does() {

@@ -30,4 +30,5 @@ pub mod settings_table;
 pub mod slot_sync;
 pub mod socket_dir;
 pub mod tablespaces;
+pub mod unload_pglogical;
 pub mod wal_dir;

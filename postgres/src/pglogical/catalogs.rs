@@ -6,8 +6,9 @@
 use pgleap_common::pg_version::{PgVersion, Substitute};
 
 /// `OFFSET` keeps other labels from being cast.
-const SUBSCRIPTIONS: &str = "SELECT id AS oid, id AS subdbid, (record ->> 'name')::name AS subname, 0::oid AS subowner, \
-      (record ->> 'enabled')::boolean AS subenabled, (record ->> 'slot')::name AS subslotname, \
+const SUBSCRIPTIONS: &str = "SELECT id AS oid, id AS subdbid, (record ->> 'name')::name AS subname, \
+      0::oid AS subowner, (record ->> 'enabled')::boolean AS subenabled, \
+      (record ->> 'slot')::name AS subslotname, \
       ARRAY[record ->> 'publication'] AS subpublications, record ->> 'origin' AS pgleap_origin \
     FROM (SELECT split_part(provider, ' ', 3)::oid, label::jsonb FROM pg_catalog.pg_shseclabel \
       WHERE objoid = 0 AND classoid = 0 AND provider LIKE 'pgleap pglogical %' OFFSET 0) AS labels(id, record)";
@@ -33,7 +34,8 @@ const ORIGINS: &str = "SELECT local_id, coalesce('pg_' || s.oid, external_id) AS
     FROM pg_catalog.pg_replication_origin_status LEFT JOIN ({subscriptions}) AS s ON external_id = pgleap_origin";
 
 /// pglogical applies the changes of any table.
-const SUBSCRIBED: &str = "SELECT s.oid AS srsubid, t.oid AS srrelid, 'r'::\"char\" AS srsubstate, '0/0'::pg_lsn AS srsublsn \
+const SUBSCRIBED: &str = "SELECT s.oid AS srsubid, t.oid AS srrelid, 'r'::\"char\" AS srsubstate, \
+      '0/0'::pg_lsn AS srsublsn \
     FROM ({subscriptions}) AS s JOIN pg_catalog.pg_database d ON d.oid = subdbid AND datname = current_database(), \
       ({tables}) AS t";
 

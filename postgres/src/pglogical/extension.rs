@@ -6,7 +6,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use crate::sql::Session;
 
-const IS_OURS: &str = "SELECT rolsuper AND obj_description(n.oid, 'pg_namespace') IS NOT DISTINCT FROM 'Made by pgleap.' \
+const IS_OURS: &str = "SELECT (rolsuper AND obj_description(n.oid, 'pg_namespace') = 'Made by pgleap.') IS TRUE \
     FROM pg_namespace n JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pglogical'";
 
 const DROP_UNUSED: &str = "DO $$ BEGIN \

@@ -7,7 +7,9 @@ INSERT INTO pglogical.replication_set (set_id, set_nodeid, set_name) VALUES (1, 
 DO $$ BEGIN
   PERFORM set_config(name, concat_ws(', ', nullif(setting, ''), 'pglogical_output'), true)
   FROM pg_settings WHERE name = 'output_plugin_libraries';
-  IF FOUND THEN EXECUTE format('ALTER DATABASE %I SET output_plugin_libraries FROM CURRENT', current_database()); END IF;
+  IF FOUND THEN
+    EXECUTE format('ALTER DATABASE %I SET output_plugin_libraries FROM CURRENT', current_database());
+  END IF;
 END $$;
 
 CREATE FUNCTION {schema}.unlisted() RETURNS oid[] LANGUAGE sql STABLE AS $$
@@ -68,7 +70,8 @@ REVOKE ALL ON FUNCTION {schema}.announce_truncate() FROM PUBLIC;
 -- the function.
 CREATE VIEW {schema}.template AS SELECT 1;
 CREATE TRIGGER template BEFORE INSERT ON {schema}.template
-WHEN (current_setting('session_replication_role') <> 'replica' OR current_setting('application_name') !~ '^pglogical apply')
+WHEN (current_setting('session_replication_role') <> 'replica'
+  OR current_setting('application_name') !~ '^pglogical apply')
 EXECUTE PROCEDURE {schema}.announce_truncate();
 
 -- The caller holds at least SHARE UPDATE EXCLUSIVE on the tables. Type 32 is AFTER TRUNCATE FOR EACH STATEMENT.
@@ -77,7 +80,8 @@ DECLARE
   announce oid := '{schema}.announce_truncate'::regproc;
   added oid[] := {schema}.unwatched(tables);
 BEGIN
-  PERFORM {schema}.add_internal_trigger(t, '!pgleap_truncate_' || announce, announce, 32, 'A', 'n') FROM unnest(added) AS t;
+  PERFORM {schema}.add_internal_trigger(t, '!pgleap_truncate_' || announce, announce, 32, 'A', 'n')
+  FROM unnest(added) AS t;
   UPDATE pg_trigger SET tgqual = (SELECT tgqual FROM pg_trigger WHERE tgrelid = '{schema}.template'::regclass)
   WHERE tgrelid = ANY (added) AND tgfoid = announce;
   PERFORM {schema}.show_triggers(added, true);
@@ -108,9 +112,10 @@ BEGIN
   IF NOT FOUND THEN
     RETURN;
   ELSIF coalesce(current_setting('pgleap.local', true), '') NOT IN ('on', 'internal')
-    OR NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user)
+    OR EXISTS (SELECT FROM pg_roles WHERE rolname IN (current_user, session_user) AND NOT rolsuper)
   THEN
-    RAISE SQLSTATE 'PGLEA' USING MESSAGE = format('pgleap: %s is refused during an upgrade from PostgreSQL 9.6', TG_TAG),
+    RAISE SQLSTATE 'PGLEA' USING
+      MESSAGE = format('pgleap: %s is refused during an upgrade from PostgreSQL 9.6', TG_TAG),
       DETAIL = 'pglogical would not replicate it to the other cluster.',
       HINT = 'Run it after "pgleap finish". A superuser can run it on each cluster after SET pgleap.local = on.';
   ELSIF TG_EVENT = 'ddl_command_end' AND TG_TAG ~ 'TABLE|INDEX|SCHEMA|SELECT INTO' THEN
@@ -122,7 +127,8 @@ DO $$ DECLARE event text;
 BEGIN
   FOREACH event IN ARRAY '{ddl_command_start, table_rewrite, sql_drop, ddl_command_end}'::text[] LOOP
     EXECUTE format(
-      'CREATE EVENT TRIGGER %1$I ON %2$s EXECUTE PROCEDURE {schema}.refuse_ddl(); ALTER EVENT TRIGGER %1$I ENABLE ALWAYS',
+      'CREATE EVENT TRIGGER %1$I ON %2$s EXECUTE PROCEDURE {schema}.refuse_ddl(); '
+      'ALTER EVENT TRIGGER %1$I ENABLE ALWAYS',
       {publication} || '_' || event, event);
   END LOOP;
 END $$;

@@ -167,6 +167,11 @@ async fn switch_and_finish(scenario: &mut Scenario) -> Result<()> {
     for side in [Side::Old, Side::New] {
         has_no_leftovers(scenario, scenario.leader(side)).await?;
     }
+    for node in &scenario.fleet.new {
+        let preloaded = "SELECT setting FROM pg_file_settings WHERE name = 'shared_preload_libraries' ORDER BY seqno DESC";
+        let preloaded = node.value("postgres", &format!("{preloaded} LIMIT 1")).await?.unwrap_or_default();
+        ensure!(!preloaded.contains("pglogical"), "{} would preload {preloaded}", node.name);
+    }
     scenario.nothing_is_left(Side::New).await?;
     scenario.is_clean_and_fenced(scenario.leader(Side::Old)).await
 }

@@ -192,7 +192,7 @@ impl Step for KeepTrafficStep {
             && stays
             && node.pglogical
             && self.0.side() == Side::New
-            && let Err(error) = pgleap_host::pg::preload::remove_pglogical(cx, node).await
+            && let Err(error) = pgleap_host::upgrade::unload_pglogical::run(cx, node).await
         {
             // A preloaded library without its extension does nothing.
             cx.report.log("pgleap", Code::ManualCleanup.annotate(error.to_string()));
