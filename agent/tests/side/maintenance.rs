@@ -393,6 +393,38 @@ fn type_that_changes_values_blocks_until_the_rows_are_compared() {
     });
 }
 
+/// Each partition has another mode than its parent. `k` is the partition key.
+const TRIGGER_MODES: &str = "CREATE TABLE p (k int PRIMARY KEY, n int) PARTITION BY LIST (k);
+    CREATE TABLE p1 PARTITION OF p FOR VALUES IN (1); CREATE TABLE p2 PARTITION OF p FOR VALUES IN (2);
+    CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+    CREATE TRIGGER a AFTER UPDATE OF k, n ON p FOR EACH ROW EXECUTE FUNCTION nothing();
+    CREATE TRIGGER b AFTER UPDATE OF k, n ON p FOR EACH ROW EXECUTE FUNCTION nothing();
+    ALTER TABLE p1 DISABLE TRIGGER a; ALTER TABLE p2 ENABLE ALWAYS TRIGGER a;
+    ALTER TABLE p DISABLE TRIGGER b; ALTER TABLE p1 ENABLE TRIGGER b;";
+
+#[test]
+fn partitions_keep_the_modes_of_their_triggers() {
+    scenario("maintenance::partitions_keep_the_modes_of_their_triggers", async || {
+        let pair = pair().await;
+        run_strictly(&pair.old, "the triggers", TRIGGER_MODES);
+        arrived(&pair, Side::Old, "the triggers");
+        for column in ["n", "k"] {
+            assert_eq!(
+                run(&pair, &format!("ALTER TABLE public.p ALTER {column} TYPE bigint")).await.outcome,
+                "done"
+            );
+            assert_eq!(blocking(&pair, Side::Old).await, [], "{column}");
+        }
+        run_locally(&pair, Side::New, "SET pgleap.local = internal; ALTER TABLE p1 ENABLE TRIGGER a");
+        assert_eq!(blocking(&pair, Side::Old).await.len(), 1);
+        run_locally(&pair, Side::New, "SET pgleap.local = internal; ALTER TABLE p1 DISABLE TRIGGER a");
+        pair.switch(Side::Old).await;
+        let modes = "SELECT string_agg(tgenabled::text, '' ORDER BY tgname, tgrelid::regclass::text) \
+            FROM pg_trigger WHERE tgname IN ('a', 'b')";
+        assert_eq!(pair.new.sql("app", modes), "ODADOD\n");
+    });
+}
+
 #[test]
 fn concurrent_index_runs_no_code_as_superuser() {
     scenario("maintenance::concurrent_index_runs_no_code_as_superuser", async || {

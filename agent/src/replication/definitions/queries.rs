@@ -37,6 +37,19 @@ r AS @materialized() (
   FROM pg_class c JOIN n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p', 'f', 'v', 'm', 'S', 'c')
     AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_class'::regclass AND e.objid = c.oid))";
 
+/// The real mode of a trigger that may be muted. A partition's copy of a trigger is listed only if it has its own mode.
+macro_rules! trigger_mode {
+    ($t:literal) => {
+        concat!(
+            "coalesce((SELECT label FROM pg_seclabel WHERE (objoid, classoid, provider) = (",
+            $t,
+            ".oid, 'pg_trigger'::regclass, 'pgleap')), ",
+            $t,
+            ".tgenabled::text)"
+        )
+    };
+}
+
 /// What each database has.
 pub(super) const IN_DATABASE: [Query; 27] = [
     // In a database that was copied to version 13 or earlier, its owner stands for pg_database_owner.
@@ -141,11 +154,12 @@ ORDER BY x.relname",
         aspects: &["definition", "enabled", "comment"],
         sql: concat!("SELECT r.kind, r.nspname, r.relname, '', 'trigger', t.tgname::text,
   regexp_replace(@triggerdef(t.oid), '^.*? (BEFORE|AFTER|INSTEAD OF) ', '\\1 '),
-  CASE coalesce((SELECT label FROM pg_seclabel WHERE objoid = t.oid AND classoid = t.tableoid \
-    AND provider = 'pgleap'), t.tgenabled::text)
+  CASE ", trigger_mode!("t"), "
     WHEN 'D' THEN 'DISABLED' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' END,
   'COMMENT ' || quote_literal(obj_description(t.oid, 'pg_trigger'))
-FROM r JOIN pg_trigger t ON t.tgrelid = r.oid WHERE NOT t.tgisinternal AND @tgparentid(t) = 0
+FROM r JOIN pg_trigger t ON t.tgrelid = r.oid
+WHERE (NOT t.tgisinternal AND @tgparentid(t) = 0 OR (NOT t.tgisinternal OR t.tgfoid >= 16384) AND EXISTS (
+    SELECT FROM pg_trigger p WHERE p.oid = @tgparentid(t) AND ", trigger_mode!("p"), " <> ", trigger_mode!("t"), "))
   AND NOT ", pgleap_postgres::is_pgleaps_trigger!(), " ORDER BY t.tgname"),
     },
     Query {

@@ -7,9 +7,14 @@ DECLARE
   views jsonb := '[]';
   parts jsonb := '{}';
   drops text[] := '{}';
+  modes jsonb;
   one record;
 BEGIN
   PERFORM {schema}.set_muted(false);
+  -- A partition's copy of a trigger goes with the parent's, but has its own mode. Before version 15, it is internal.
+  SELECT jsonb_agg(jsonb_build_object('relation', tgrelid::regclass::text, 'name', tgname, 'mode', tgenabled))
+  INTO modes FROM pg_trigger
+  WHERE tgrelid = ANY (tables) AND (NOT tgisinternal OR tgfoid >= 16384) AND NOT {schema}.is_own_trigger(tgfoid);
   FOR one IN
     WITH RECURSIVE dependent(class, id, depth) AS (
       SELECT classid, objid, 0
@@ -47,7 +52,7 @@ BEGIN
     END IF;
   END LOOP;
   EXECUTE array_to_string(drops, '; ');
-  RETURN jsonb_build_object('views', views, 'parts', parts);
+  RETURN jsonb_build_object('views', views, 'parts', parts, 'modes', coalesce(modes, '[]'));
 END $$;
 
 CREATE FUNCTION {schema}.restore_users(users jsonb) RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' AS $$
@@ -60,9 +65,14 @@ BEGIN
       SELECT p FROM jsonb_array_elements(one.parts) AS p
       WHERE p ->> 'key' NOT IN (SELECT key FROM {schema}.parts(one.relation)) ORDER BY p -> 'stage'
     ));
-    PERFORM {schema}.note_triggers(
-      ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY ({schema}.with_descendants(one.relation))), true);
   END LOOP;
+  PERFORM {schema}.set_trigger_mode(array_agg(t.oid), m.mode)
+  FROM jsonb_to_recordset(users -> 'modes') AS m(relation text, name name, mode "char")
+    JOIN pg_trigger t ON tgrelid = to_regclass(m.relation) AND tgname = m.name
+  GROUP BY m.mode;
+  PERFORM {schema}.note_triggers(
+    ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY ({schema}.with_descendants(key::regclass))), true)
+  FROM jsonb_object_keys(users -> 'parts') AS key;
   PERFORM {schema}.set_muted(true);
   -- PostgreSQL runs the query as the view's owner.
   FOR one IN SELECT d FROM jsonb_array_elements(users -> 'views') AS d WHERE d -> 'needs_rows' = 'true' LOOP
