@@ -219,7 +219,7 @@ WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.relrowsecurity AND c.relf
 ORDER BY 1";
 
 /// Tables whose owner has revoked one of its own privileges that a subscription needs from 16 on.
-const OWNERS_WITHOUT_PRIVILEGES: &str = "\
+pub(crate) const OWNERS_WITHOUT_PRIVILEGES: &str = "\
 SELECT format('%I.%I (owner %s lacks %s)', n.nspname, c.relname, c.relowner::regrole, string_agg(p, ', ' ORDER BY p))
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
   unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE']) AS p

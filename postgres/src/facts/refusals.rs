@@ -1,5 +1,6 @@
-//! What pg_upgrade's own check would reject only after the new nodes have been seeded, and indexes that some minor
-//! versions damage. There is one query for each; the coordinator knows between which versions it matters.
+//! What pg_upgrade's own check would reject only after the new nodes have been seeded, indexes that some minor
+//! versions damage, and tables at which some versions stop applying. There is one query for each;
+//! the coordinator knows between which versions it matters.
 
 use pgleap_proto::agent::Refusal;
 use pgleap_system::error::Result;
@@ -15,7 +16,8 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 13] = [
+const QUERIES: [Query; 14] = [
+    Query { name: "owner-privileges", below: u32::MAX, sql: crate::hazards::OWNERS_WITHOUT_PRIVILEGES },
     Query {
         name: "hash-indexes",
         below: 10,

@@ -8,13 +8,46 @@ pub(super) const CHECK: Check = Check {
     name: "apply-privileges",
     methods: Method::ALL,
     needs: &[],
-    verifies: "No ordinary role's code can run as superuser on a subscriber.",
+    verifies: "No ordinary role's code can run as superuser on a subscriber, and owners have the privileges to apply changes.",
     why: "Before PostgreSQL 16, an apply worker runs constraints, index expressions and replica triggers as superuser. The old cluster is a subscriber after a switchover.",
     hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends. On a remote node, they could become only pgleap's login.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
+    let mut problems = code_of_users(view)?;
+    problems.extend(owners_without_privileges(view)?);
+    Some(problems)
+}
+
+fn owners_without_privileges(view: &View<'_>) -> Verdict {
+    let (old, new) = (PgVersion(view.cluster.old.version), PgVersion(view.cluster.new.version));
+    if old.needs_pglogical() || !new.has(Feature::ApplyAsOwner) {
+        return Some(Vec::new());
+    }
+    in_databases(
+        view,
+        |db| {
+            db.refusals
+                .iter()
+                .find(|found| found.question == "owner-privileges")
+                .map_or(&[], |found| &found.items)
+        },
+        |subject, tables| {
+            let message = format!(
+                "a change for which the table's owner lacks the privilege will stop replication: {}",
+                few(tables)
+            );
+            Problem::warning(
+                subject,
+                message,
+                "GRANT ALL ON TABLE ... TO the owner until the operation is finished.",
+            )
+        },
+    )
+}
+
+fn code_of_users(view: &View<'_>) -> Verdict {
     let major = PgVersion(view.cluster.old.version);
     if major.has(Feature::ApplyAsOwner) {
         let note = |at, all: &[String]| {
@@ -52,7 +85,16 @@ fn run(view: &View<'_>) -> Verdict {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::Note;
+    use pgleap_proto::agent::Refusal;
+    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
+
+    #[test]
+    fn owner_without_a_privilege_is_named() {
+        let mut case = healthy();
+        let items = vec!["public.t (owner app lacks DELETE)".into()];
+        case.database("app").refusals.push(Refusal { question: "owner-privileges".into(), items });
+        case.expect("apply-privileges", Warning, "will stop replication: public.t");
+    }
 
     #[test]
     fn roles_and_functions_are_named() {
