@@ -322,7 +322,7 @@ pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[Strin
     let more = (open.len() > MAX_NAMED).then(|| format!("  and {} more\n", open.len() - MAX_NAMED));
     let hints = BTreeSet::from_iter(open.iter().map(|loss| match loss.kind.parse() {
         Ok(LossKind::LocalWrites) => {
-            format!("To copy inserted rows to the publisher, run \"pgleap retry {cluster} --carry\".")
+            format!("To copy inserted rows to the publisher, run \"pgleap retry {cluster} --carry\" (not with PostgreSQL 9.6).")
         }
         Ok(LossKind::Uninspected) => {
             "Unless the operation is finished, make sure that both primaries and their current agents are running.".to_owned()

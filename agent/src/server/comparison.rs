@@ -60,7 +60,11 @@ async fn compare(
                     operation,
                     &required(&params.node, "node")?.name,
                 )?;
-                if let Some(record) = record.filter(|_| has_all_tables) {
+                if required(&params.node, "node")?.pglogical {
+                    let note =
+                        "large objects and unlogged tables: neither copied nor compared with PostgreSQL 9.6";
+                    output.notes.push(note.to_owned());
+                } else if let Some(record) = record.filter(|_| has_all_tables) {
                     Background::connect(
                         &host.config,
                         required(&record.cluster, "cluster")?,

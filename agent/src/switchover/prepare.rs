@@ -39,7 +39,7 @@ use super::{
     Call, counters, own_subscriptions, passwords, quorum, refresh_sequences, retriable, running_transactions,
     slots, standbys,
 };
-use crate::replication::continuity::skips;
+use crate::replication::continuity::{own_slots, skips};
 use crate::replication::definitions;
 use crate::replication::globals::{self, Mode, Pass, Subscriber, legacy};
 use crate::replication::link::Link;
@@ -362,6 +362,14 @@ pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Ta
     schedulers::refuse(node, session).await?;
     check_none_prepared(&view, session).await?;
     check_truncates(&view, &sessions).await?;
+    if node.pglogical
+        && own_slots::may_hide_writes(&call.config.state_dir, &view.cluster.operation, session).await?
+    {
+        let message =
+            format!("node {} has lost an idle replication slot, so its local writes are unknown", node.name);
+        return Err(StepError::new(Code::AttemptLocalWrites, message)
+            .with_hint("Run \"pgleap validate\", then retry the switchover."));
+    }
     handover::release(node, session).await?;
     notes.extend(resume_stopped_subscriptions(&view, &sessions).await?);
     own_subscriptions::wait_running(&view, &sessions, Wait::quick(Duration::from_millis(request.wait_ms)))

@@ -400,7 +400,11 @@ pub(super) fn next(operation: &Operation) -> String {
             format!("pgleap watch {id}")
         }
         Lifecycle::Stopped(_) if has_stopped_with(operation, Code::LocalWrites) => {
-            format!("pgleap retry {id} --carry")
+            match operation.plan.uses_pglogical() {
+                true if writer == Side::New => format!("pgleap finish {cluster}"),
+                true => format!("pgleap cancel {cluster}"),
+                false => format!("pgleap retry {id} --carry"),
+            }
         }
         Lifecycle::Stopped(stop) if stop.failover && writer == Side::New => {
             format!(

@@ -116,7 +116,8 @@ pub const RECREATE_SLOTS: Spec =
     Spec { starts_late: true, ..outside_pause("recreate-slots", 5_000, &[Subscriber]) };
 pub const CONSUMERS: Spec =
     Spec { code: HANDOVER, starts_late: true, ..outside_pause("consumers", 10_000, &[Subscriber]) };
-pub const UNREPLICATED_DATA: Spec = Spec { name: "unreplicated-data", is_long: true, ..CONSUMERS };
+pub const UNREPLICATED_DATA: Spec =
+    Spec { name: "unreplicated-data", is_long: true, needs: &[Capability::Publications], ..CONSUMERS };
 pub const GUARD: Spec = Spec { needs: HOST, ..every("guard", 250, &[Standby]) };
 pub const PROMOTION: Spec = Spec { is_optional: true, needs: HOST, ..every("promotion", 100, &[Standby]) };
 pub const STALE_SLOTS: Spec = Spec { needs: HOST, ..every("stale-slots", 1_000, &[Standby]) };

@@ -110,6 +110,11 @@ pub fn translate(input: &Input<'_>) -> Translation {
         }
         out.settings.insert(new_name, value);
     }
+    if !PgVersion(input.old_major).has(Feature::Scram) && setting(input, "password_encryption").is_none() {
+        out.settings.insert("password_encryption".to_owned(), "md5".to_owned());
+        out.changed
+            .push("password_encryption = md5 instead of the default: a rollback cannot use SCRAM".to_owned());
+    }
     if setting(input, "ssl").is_some_and(is_on) {
         let unnamed = DEFAULT_FILES.iter().filter(|(name, _)| setting(input, name).is_none());
         out.files.extend(unnamed.map(|(_, file)| PathBuf::from(file)));

@@ -87,6 +87,11 @@ impl Server {
         client.batch_execute(sql).await.with_context(|| format!("on {}: {}", self.name, first_line(sql)))
     }
 
+    /// Whether its binaries are those of 9.6, the only version with this program.
+    pub fn runs_9_6(&self) -> bool {
+        self.bin_dir.join("pg_resetxlog").exists()
+    }
+
     /// Translates a query for 9.6, if the data directory has that version.
     pub fn adapt(&self, sql: &str) -> String {
         let version = std::fs::read_to_string(self.data_dir.join("PG_VERSION")).unwrap_or_default();

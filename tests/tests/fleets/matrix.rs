@@ -55,6 +55,11 @@ test_each! {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn from_9_6_under_patroni() -> Result<()> {
+    crate::pglogical::run_under_patroni("18").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn from_9_6_is_cancelled() -> Result<()> {
     crate::pglogical::run_cancelled_operation("18").await
 }

@@ -8,6 +8,7 @@
 //! - a hash index works after the upgrade;
 //! - `check` refuses tables that pglogical cannot replicate;
 //! - a conflict stops replication, and `status` reports it;
+//! - Patroni keeps the slots, and a lost idle slot is replaced;
 //! - `finish` and `cancel` leave nothing of pglogical or pgleap.
 
 use std::time::Duration;
@@ -15,9 +16,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::fleet::finding::Severity;
+use pgleap_tests::harness::patroni::PatroniOptions;
 use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::harness::{Binaries, Server, TrafficOptions, eventually};
 use pgleap_tests::ledger::{self, Record};
+use pgleap_tests::patroni_fleets;
 use pgleap_tests::scenario::{self, Options, Scenario};
 use pgleap_tests::switching::{self, Side};
 
@@ -82,6 +85,41 @@ pub async fn run_cancelled_operation(new: &str) -> Result<()> {
     let Some(mut scenario) = begin(Options::default(), new).await? else { return Ok(()) };
     let result = conflict_and_cancel(&mut scenario).await;
     conclude(scenario, result).await
+}
+
+pub async fn run_under_patroni(new: &str) -> Result<()> {
+    let options = patroni_fleets::options(2, PatroniOptions::steady());
+    let Some(mut scenario) = begin(options, new).await? else { return Ok(()) };
+    let result = restart_and_lose_a_slot(&mut scenario).await;
+    conclude(scenario, result).await
+}
+
+async fn restart_and_lose_a_slot(scenario: &mut Scenario) -> Result<()> {
+    let old = scenario.leader(Side::Old).clone();
+    old.execute(DATABASE, TABLES).await?;
+    prepare_for_switchover(scenario).await?;
+    // Patroni drops the slots that it does not know while they are inactive.
+    let patroni = scenario.patroni_mut(Side::Old)?;
+    patroni.restart(0).await?;
+    patroni.wait_for_leader(0).await?;
+    patroni.wait_healthy().await?;
+    replicates_values(scenario, Side::Old).await?;
+    can_switch_over(scenario, Side::Old).await?;
+    scenario.switch().await?;
+
+    let slot = "FROM pg_replication_slots WHERE database = 'shop' AND confirmed_flush_lsn IS NOT NULL";
+    // The agent may be reading it.
+    let drop = format!("SELECT count(pg_drop_replication_slot(slot_name)) {slot} HAVING count(*) = 1");
+    eventually("the idle slot to be dropped", AGENT_TIMEOUT, || old.value(DATABASE, &drop)).await?;
+    let scenario = &*scenario;
+    eventually("a rollback to need a validation", AGENT_TIMEOUT, || async {
+        let ran = scenario.dry_run(Side::New).await?;
+        ensure!(ran.text().contains("has lost an idle replication slot"), "{}", ran.text());
+        Ok(Some(()))
+    })
+    .await?;
+    scenario.fleet.pgleap_ok(&["validate", &scenario.fleet.name]).await?;
+    can_switch_over(scenario, Side::New).await
 }
 
 async fn begin(mut options: Options, new: &str) -> Result<Option<Scenario>> {
@@ -281,9 +319,12 @@ async fn truncate_during_crashes(scenario: &mut Scenario, writer: Side) -> Resul
     scenario.drain(writer).await?;
     let lines = subscriber.value(DATABASE, "SELECT string_agg(line, ' ') FROM shop.notes").await?;
     ensure!(lines.as_ref() == Some(&publisher.name), "{} has {lines:?} after TRUNCATE", subscriber.name);
-    // The status may still report the crash for a moment.
-    let scenario = &*scenario;
-    eventually("a switchover to be possible after the crash", AGENT_TIMEOUT, || async {
+    can_switch_over(scenario, writer).await
+}
+
+/// The status may still report an outage for a moment.
+async fn can_switch_over(scenario: &Scenario, writer: Side) -> Result<()> {
+    eventually("a switchover to be possible", AGENT_TIMEOUT, || async {
         let ran = scenario.dry_run(writer).await?;
         ensure!(ran.code == 0, "{}", ran.text());
         Ok(Some(()))

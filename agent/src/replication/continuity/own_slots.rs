@@ -19,7 +19,7 @@ use crate::replication::validate::record::{is_equal_since, now};
 use crate::replication::wal_guard;
 use crate::replication::wal_guard::trailing_slots::subscribes;
 
-/// The label with the time at which a promoted subscriber got new idle slots.
+/// The label with the time at which a subscriber got new idle slots, if no gap records that.
 const PROMOTED: &str = "idle slots since";
 
 /// Whether the subscriber may have local writes from just before its failover, which only the former primary's slots had.
@@ -55,7 +55,8 @@ pub async fn maintain(
     for own in &missing {
         let context = || format!("could not create replication slot \"{}\"", own.slot);
         let database = sql::connect(node, &own.database).await?;
-        if should_exist {
+        // Without the installed SQL, a validation takes the place of a gap.
+        if should_exist && !node.pglogical {
             let gap = format!(
                 "SELECT {}.record_gap('an idle slot was lost, so local writes are unknown')",
                 sql::ident(&cluster.tag)

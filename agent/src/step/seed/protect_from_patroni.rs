@@ -53,12 +53,13 @@ impl ProtectFromPatroniStep {
     }
 
     fn slots(&self) -> Vec<Value> {
+        let plugin = self.0.node.as_ref().map(pgleap_postgres::slots::plugin);
         let one = |slot: &pgleap_proto::step::SparedSlot| {
             if slot.database.is_empty() {
                 return json!({"name": slot.slot, "type": "physical"});
             }
             // Without the database, which may be renamed.
-            json!({"name": slot.slot, "type": "logical", "plugin": "pgoutput"})
+            json!({"name": slot.slot, "type": "logical", "plugin": plugin})
         };
         self.0.slots.iter().map(one).collect()
     }

@@ -9,7 +9,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "The large objects can be copied.",
-    why: "Logical replication does not replicate large objects. pgleap copies up to 100,000 objects and 1 GB in each database.",
+    why: "Logical replication does not replicate large objects. From PostgreSQL 10 on, pgleap copies up to 100,000 objects and 1 GB in each database.",
     hint: "Prevent applications from writing large objects until the switchover, or move the data to bytea columns.",
     run,
 };

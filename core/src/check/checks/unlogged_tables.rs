@@ -7,7 +7,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "The unlogged tables can be copied.",
-    why: "Unlogged tables are not written to WAL, so they are not replicated. A switchover copies them if no database has more than 64 MB of them.",
+    why: "Unlogged tables are not written to WAL, so they are not replicated. A switchover copies them if no database has more than 64 MB of them, and the old cluster runs PostgreSQL 10 or later.",
     hint: "Use ALTER TABLE ... SET LOGGED for tables whose rows you need, or refill them after the switchover.",
     run,
 };

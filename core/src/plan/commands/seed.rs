@@ -21,8 +21,10 @@ pub(super) fn protect(
     logical: &[DatabaseSlot],
 ) -> Vec<String> {
     let physical = physical.into_iter().map(|slot| serde_json::json!({"name": slot, "type": "physical"}));
+    let plugin =
+        if PgVersion(draft.cluster.old.version).needs_pglogical() { "pglogical_output" } else { "pgoutput" };
     let logical = with_copies(draft, logical)
-        .map(|slot| serde_json::json!({"name": slot.slot, "type": "logical", "plugin": "pgoutput"}));
+        .map(|slot| serde_json::json!({"name": slot.slot, "type": "logical", "plugin": plugin}));
     let ignored: Vec<serde_json::Value> = physical.chain(logical).collect();
     let merged = serde_json::json!({ "ignore_slots": ignored });
     vec![

@@ -32,6 +32,7 @@ impl Patroni {
     ) -> std::fmt::Result {
         let (server, options) = (&member.server, &self.options);
         let rest = member.rest_address();
+        let no_sync = if server.runs_9_6() { "" } else { "\n  - no-sync" };
         writeln!(out, "scope: {}\nnamespace: {NAMESPACE}\nname: {}\n", options.scope, server.name)?;
         writeln!(out, "restapi:\n  listen: {rest}\n  connect_address: {rest}")?;
         if options.password {
@@ -59,7 +60,7 @@ impl Patroni {
             writeln!(out, "      pg_hba:")?;
             write_hba(out, base, server, 6)?;
         }
-        writeln!(out, "  initdb:\n  - encoding: UTF8\n  - locale: C.UTF-8\n  - no-sync")?;
+        writeln!(out, "  initdb:\n  - encoding: UTF8\n  - locale: C.UTF-8{no_sync}")?;
         for argument in initdb {
             writeln!(out, "  - {}", argument.trim_start_matches("--").replacen('=', ": ", 1))?;
         }
@@ -73,7 +74,7 @@ impl Patroni {
              pgpass: {pgpass}\n{socket_line}  remove_data_directory_on_diverged_timelines: true\n  \
              authentication:\n    superuser:\n      username: {superuser}\n      password: {password}\n    \
              replication:\n      username: {replicator}\n      password: {password}\n  \
-             basebackup:\n  - checkpoint: fast\n  - no-sync\n  parameters:\n    unix_socket_directories: {socket}",
+             basebackup:\n  - checkpoint: fast{no_sync}\n  parameters:\n    unix_socket_directories: {socket}",
             superuser = server.superuser,
             replicator = if server.superuser == SUPERUSER { REPLICATOR } else { LOGIN },
             listen = base.network.listen(),
@@ -110,6 +111,9 @@ fn write_hba(out: &mut String, base: &Base, server: &Server, indent: usize) -> s
     }
     if server.superuser != SUPERUSER {
         rules = rules.replace(SUPERUSER, server.superuser).replace(REPLICATOR, LOGIN);
+    }
+    if server.runs_9_6() {
+        rules = rules.replace("scram-sha-256", "md5");
     }
     for line in rules.lines() {
         writeln!(out, "{:indent$}- {line}", "")?;
