@@ -1,6 +1,7 @@
 //! A connection to the Raft leader. It follows redirects from other members, and retries a request on the
 //! next coordinator if one fails. Requests have ids, so that none is executed twice.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -109,15 +110,15 @@ impl Group {
             };
             let why = match next {
                 Err(why) => why,
-                Ok((address, mut channel)) => {
+                Ok((address, channel)) => {
                     self.set_current(Some((address.clone(), channel.clone())));
                     let request =
                         http::Request::from_parts(parts.clone(), Body::new(Full::new(body.clone())));
-                    let sent = async {
-                        std::future::poll_fn(|context| channel.poll_ready(context)).await?;
-                        channel.call(request).await
+                    let sent = tokio::select! {
+                        sent = call(channel.clone(), request) => sent,
+                        never = keep_checking(channel) => match never {},
                     };
-                    match sent.await {
+                    match sent {
                         Err(error) => format!("{address}: {}", explain(&error)),
                         Ok(response) => match response.headers().get(LEADER_KEY) {
                             None => return Ok(response),
@@ -145,6 +146,24 @@ impl Group {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+}
+
+async fn call(
+    mut channel: Channel,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, tonic::transport::Error> {
+    std::future::poll_fn(|context| channel.poll_ready(context)).await?;
+    channel.call(request).await
+}
+
+/// A request that is queued just as its connection closes fails only when the channel notices that, which takes another
+/// request. That moment is likely if the server rejects the certificate, because TLS 1.3 reports it after the handshake.
+async fn keep_checking(channel: Channel) -> Infallible {
+    loop {
+        sleep(KEEPALIVE_INTERVAL).await;
+        // No service has this path.
+        let _ = timeout(CONNECT_TIMEOUT, call(channel.clone(), http::Request::new(Body::empty()))).await;
     }
 }
 
