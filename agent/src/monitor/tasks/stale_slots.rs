@@ -74,7 +74,11 @@ pub(crate) fn lie_in(data_dir: &Path, record: &KeepTraffic) -> bool {
 fn is_left_over(name: &str, record: &KeepTraffic) -> bool {
     let Some(cluster) = &record.cluster else { return false };
     let listed = own_slots::of(record);
-    let name = SlotName::parse(name).trailed().unwrap_or(name);
+    // A stream's slot can be stale although its database's slot is a copy.
+    let name = match SlotName::parse(name) {
+        SlotName::Stream(own, _) => own,
+        other => other.trailed().unwrap_or(name),
+    };
     let is_pending = |(tag, oid): (&str, &str)| {
         (tag == cluster.tag || tag == cluster.reverse_tag) && oid.parse::<u32>().is_ok()
     };
