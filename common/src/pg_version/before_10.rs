@@ -1,6 +1,8 @@
 //! The functions and views of PostgreSQL 9.6, under the names and with the columns that they have from version 10 on.
 
-use super::substitution::Substitute;
+use std::borrow::Cow;
+
+use super::substitution::{Substitute, substitute};
 use super::{Feature, PgVersion};
 
 /// Only a client has a port, and only a background worker lacks one and has a name.
@@ -34,10 +36,24 @@ const SEQUENCES: &str = "SELECT c.oid AS seqrelid, 20::oid AS seqtypid, p.start_
         <= current_setting('max_locks_per_transaction')::int8 * current_setting('max_connections')::int8)) p \
     WHERE c.relkind = 'S' AND c.relpersistence <> 't'";
 
+/// For statements that must not lock every sequence. `xmin` does not show `ALTER SEQUENCE`, which an operation refuses.
+const UNBOUNDED_SEQUENCES: &str = "SELECT xmin, oid AS seqrelid, 1::int8 AS seqstart, 1::int8 AS seqincrement, \
+      9223372036854775807 AS seqmax, '-9223372036854775808'::int8 AS seqmin, 1::int8 AS seqcache, false AS seqcycle \
+    FROM pg_catalog.pg_class WHERE relkind = 'S' AND relpersistence <> 't'";
+
 const STATISTICS: &str = "SELECT 0::oid AS tableoid, 0::oid AS oid, 0::oid AS stxrelid, NULL::name AS stxname, \
       0::oid AS stxnamespace, 0::oid AS stxowner, NULL::int2vector AS stxkeys WHERE false";
 
 impl PgVersion {
+    /// Adapts a statement that reads `pg_sequence` so that it locks no sequence. 9.6 then reports the widest options.
+    pub fn without_locking_sequences(self, sql: &str) -> Cow<'_, str> {
+        if self.has(Feature::SequenceCatalog) {
+            return sql.into();
+        }
+        substitute(sql, |name| (name == "pg_sequence").then(|| Substitute::Query(UNBOUNDED_SEQUENCES.into())))
+            .into()
+    }
+
     /// See [`substitute`](super::substitute).
     pub fn substitute(self, name: &str) -> Option<Substitute> {
         if self.has(Feature::WalNames) {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use pgleap_common::pg_version::{Feature, Substitute, substitute};
+use pgleap_common::pg_version::Feature;
 use pgleap_proto::traffic::ValueRange;
 use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::{Result, WithContext};
@@ -29,10 +29,6 @@ const INDEXED: &str = "SELECT * FROM ranges WHERE relkind = 'r' AND (relation, a
       JOIN pg_am m ON m.oid = opcmethod \
     WHERE amname = 'btree' AND opcdefault AND indisvalid AND indpred IS NULL)";
 
-/// Replaces `pg_sequence` in version 9.6, where reading the limits would lock all sequences at once.
-const UNBOUNDED: &str = "SELECT oid AS seqrelid, '-9223372036854775808'::int8 AS seqmin, \
-    9223372036854775807 AS seqmax, 1 AS seqincrement, false AS seqcycle FROM pg_class WHERE relkind = 'S'";
-
 const LAST_VALUES: &str = "SELECT id, CASE WHEN may_read THEN pg_sequence_last_value(id) END, may_read IS FALSE \
     FROM unnest($1::oid[]) AS id, has_sequence_privilege(id, 'SELECT, USAGE') AS may_read";
 
@@ -51,11 +47,8 @@ const CONCURRENT_DDL: [SqlState; 3] =
     [SqlState::LOCK_NOT_AVAILABLE, SqlState::UNDEFINED_TABLE, SqlState::UNDEFINED_COLUMN];
 
 async fn query(session: &Session, select: &str) -> Result<Vec<Row>> {
-    let mut sql = session.expand(include_str!("ranges.sql")) + select;
-    if !session.version().has(Feature::SequenceCatalog) {
-        sql = substitute(&sql, |name| (name == "pg_sequence").then(|| Substitute::Query(UNBOUNDED.into())));
-    }
-    let rows = session.query(&sql, &[]).await;
+    let sql = session.expand(include_str!("ranges.sql")) + select;
+    let rows = session.query(&*session.version().without_locking_sequences(&sql), &[]).await;
     rows.with_context(|| "could not read the ranges of sequences and columns")
 }
 
