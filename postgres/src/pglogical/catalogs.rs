@@ -5,6 +5,10 @@
 
 use pgleap_common::pg_version::{PgVersion, Substitute};
 
+/// The provider of the label in the current database.
+pub(super) const LABEL: &str =
+    "(SELECT 'pgleap pglogical ' || oid FROM pg_database WHERE datname = current_database())";
+
 /// `OFFSET` keeps other labels from being cast.
 const SUBSCRIPTIONS: &str = "SELECT id AS oid, id AS subdbid, (record ->> 'name')::name AS subname, \
       0::oid AS subowner, (record ->> 'enabled')::boolean AS subenabled, \

@@ -4,6 +4,7 @@
 use pgleap_common::statements::event_triggers;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 
+use super::catalogs::LABEL;
 use crate::sql::Session;
 
 const IS_OURS: &str = "SELECT (rolsuper AND obj_description(n.oid, 'pg_namespace') = 'Made by pgleap.') IS TRUE \
@@ -30,7 +31,10 @@ async fn is_ours(session: &Session) -> Result<Option<bool>> {
 /// The statements that create it, unless it exists.
 pub(super) async fn creation(session: &Session) -> Result<String> {
     match is_ours(session).await? {
-        None => Ok(format!("{};\n{}", event_triggers::mute(), include_str!("extension.sql"))),
+        None => {
+            let script = include_str!("extension.sql").replace("{label}", LABEL);
+            Ok(format!("{};\n{script}", event_triggers::mute()))
+        }
         Some(true) => Ok(String::new()),
         Some(false) => Err(StepError::new(Code::DuplicateObject, "schema \"pglogical\" already exists")
             .with_detail("The schema was not created by pgleap.")

@@ -10,8 +10,9 @@ use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::DatabaseSlot;
 use pgleap_system::error::{Result, WithContext};
 use pgleap_system::wait::Wait;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::catalogs::LABEL;
 use super::extension;
 use crate::remote;
 use crate::sql::{Session, ident, literal};
@@ -30,21 +31,11 @@ const WORKER: &str = "SELECT FROM pg_stat_activity \
 
 const DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
-const LABEL: &str = "(SELECT 'pgleap pglogical ' || oid FROM pg_database WHERE datname = current_database())";
-
 /// By default, pglogical overwrites a row with the same key, and only logs a missing one.
 const CONFLICT_SETTINGS: [&str; 2] = ["pglogical.conflict_resolution", "pglogical.conflict_log_level"];
 
 /// Rows are sent as text, and pglogical would accept the publisher's defaults.
 const PORTABLE: &str = "options='-c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3'";
-
-/// Updates what [other queries](super::catalogs) see.
-fn record(fields: &Value) -> String {
-    let fields = literal(&fields.to_string());
-    format!(
-        "UPDATE pg_shseclabel SET label = (label::jsonb || {fields})::text WHERE classoid = 0 AND provider = {LABEL}"
-    )
-}
 
 /// Before version 10, libpq has no parameter for a password file.
 fn connection(session: &Session, name: &str, publisher: &Conninfo, slot: &DatabaseSlot) -> String {
@@ -96,16 +87,19 @@ pub(crate) async fn redirect(
     updated.map(drop).with_context(|| "could not set the connection string")
 }
 
-/// The statements that enable or disable it. Their commit terminates a running worker, and wakes the manager of workers.
+/// The statement that enables or disables it. Its commit terminates a running worker, and wakes the manager of workers.
 pub(crate) fn set_enabled(name: &str, enabled: bool) -> String {
     let action = if enabled { "enable" } else { "disable" };
     let block = format!("BEGIN PERFORM pglogical.alter_subscription_{action}({}); END", literal(name));
-    format!("DO {}; {}", literal(&block), record(&json!({"enabled": enabled})))
+    format!("DO {}", literal(&block))
 }
 
 /// The statement that records whether it has a slot. pglogical itself keeps the name.
 pub(crate) fn set_slot(slot: Option<&str>) -> String {
-    record(&json!({"slot": slot}))
+    let field = literal(&json!({"slot": slot}).to_string());
+    format!(
+        "UPDATE pg_shseclabel SET label = (label::jsonb || {field})::text WHERE classoid = 0 AND provider = {LABEL}"
+    )
 }
 
 /// The statement that sets its position.
