@@ -49,6 +49,11 @@ DECLARE
   problem text;
   sent tid;
 BEGIN
+  -- Default privileges may allow a role to attach this function to a temporary table.
+  PERFORM FROM pglogical.replication_set_table WHERE set_id = 1 AND set_reloid = TG_RELID;
+  IF NOT FOUND THEN
+    RETURN NULL;
+  END IF;
   SELECT format('Table %s references table %s.', conrelid::regclass, confrelid::regclass) INTO problem
   FROM pg_constraint WHERE confrelid = ANY (tables) AND conrelid <> ALL (tables)
   UNION ALL
@@ -106,8 +111,13 @@ BEGIN
   ELSIF TG_EVENT = 'sql_drop' THEN
     PERFORM FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
   ELSE
+    -- These three kinds of objects have no schema.
     PERFORM FROM pg_event_trigger_ddl_commands()
-    WHERE coalesce(schema_name <> 'pg_temp', object_identity !~ ' on pg_temp', true);
+    WHERE schema_name IS DISTINCT FROM 'pg_temp' AND NOT EXISTS (
+      SELECT FROM pg_class WHERE relpersistence = 't' AND oid = CASE classid
+        WHEN 'pg_trigger'::regclass THEN (SELECT tgrelid FROM pg_trigger WHERE oid = objid)
+        WHEN 'pg_rewrite'::regclass THEN (SELECT ev_class FROM pg_rewrite WHERE oid = objid)
+        WHEN 'pg_policy'::regclass THEN (SELECT polrelid FROM pg_policy WHERE oid = objid) END);
   END IF;
   IF NOT FOUND THEN
     RETURN;
