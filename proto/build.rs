@@ -52,6 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "TakePort.rest_port",
                 "Node.swaps_port",
                 "Node.pglogical",
+                "ComparedNodes.lacks_resync",
                 "StageBalancer.on_new",
                 "ConvertMember.pauses_old",
                 "Validate.skips_rows",

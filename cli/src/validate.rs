@@ -130,7 +130,11 @@ pub(super) async fn show(
     }
     if is_different {
         out.notice(&format!("to see the keys of rows that differ: pgleap evidence {name}"));
-        out.notice(&format!("to replace a table on the subscriber, with any rows that only it has: pgleap resync {name} --tables TABLE"));
+        if nodes.lacks_resync {
+            out.notice("to correct them: see docs/runbook.md, \"Repair rows on the subscriber\"");
+        } else {
+            out.notice(&format!("to replace a table on the subscriber, with any rows that only it has: pgleap resync {name} --tables TABLE"));
+        }
         return Err(Failure::NeedsAttention);
     }
     Ok(())
@@ -164,7 +168,7 @@ fn rows(out: &Out, nodes: &ComparedNodes, output: &ValidatedOutput) -> Vec<Strin
         lines.extend(difference.examples.iter().map(|example| format!("           {example}")));
     }
     lines.extend(output.notes.iter().map(|note| format!("{}       {note}", out.paint(Tone::Dim, "note"))));
-    let ComparedNodes { writer, follower } = nodes;
+    let ComparedNodes { writer, follower, .. } = nodes;
     let same = output.tables.saturating_sub(output.differing.len() as u64);
     lines.push(format!(
         "{}      {same} of {} identical on {writer} and {follower}; {} compared",
@@ -208,7 +212,7 @@ mod tests {
     #[test]
     fn result_names_what_differs_and_where() {
         let out = Out::captured(false);
-        let nodes = ComparedNodes { writer: "o1".into(), follower: "n1".into() };
+        let nodes = ComparedNodes { writer: "o1".into(), follower: "n1".into(), lacks_resync: false };
         let examples = vec!["key (…): missing on n1".to_owned()];
         let differing = vec![TableDifference {
             database: "app".into(),

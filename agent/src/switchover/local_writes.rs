@@ -84,10 +84,11 @@ pub(super) fn options(view: &View) -> Vec<String> {
 }
 
 pub(super) fn options_for(view: &View, with_origins: bool) -> Vec<String> {
-    if view.node().pglogical {
-        return pgleap_postgres::pglogical::options(view.publication(), with_origins);
+    let mut options = pgleap_common::statements::output_options(view.publication(), view.node().pglogical);
+    if with_origins && view.node().pglogical {
+        options.extend(["pglogical.forward_origins", "all"].map(str::to_owned));
     }
-    ["proto_version", "1", "publication_names", &ident(view.publication())].map(str::to_owned).into()
+    options
 }
 
 /// Counts the rows in this cluster's slot of one database, up to a position.
@@ -96,6 +97,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
     let position = upto.to_string();
     let (session, schema, options) = (&database.session, &view.cluster.tag, options(view));
     let context = || format!("could not check replication slot \"{slot}\" for local writes");
+    // pglogical's messages have one more byte before the table's OID.
     let offset: i32 = if view.node().pglogical { 3 } else { 2 };
     let count_without = async |replaced: &str| {
         let _held = pgleap_host::fence::hold_idle_slot(view.node(), slot).await;

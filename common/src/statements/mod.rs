@@ -27,6 +27,16 @@ pub fn create_publication(version: PgVersion, name: &str) -> String {
     format!("CREATE PUBLICATION {}{tables}", ident(name))
 }
 
+/// The options that make the output plugin send the changes of a publication. pglogical's plugin leaves out those that
+/// have a replication origin.
+pub fn output_options(publication: &str, pglogical: bool) -> Vec<String> {
+    if !pglogical {
+        return ["proto_version", "1", "publication_names", &ident(publication)].map(str::to_owned).into();
+    }
+    let protocol = ["startup_params_format", "1", "min_proto_version", "1", "max_proto_version", "1"];
+    protocol.into_iter().chain(["pglogical.replication_set_names", publication]).map(str::to_owned).collect()
+}
+
 /// The marker's schema of the operation that has this publication.
 pub fn schema_of(publication: &str) -> &str {
     publication.strip_suffix("_r").unwrap_or(publication)

@@ -120,7 +120,11 @@ impl Api {
         for (at, reply) in [(&topology.old, old), (&topology.new, new)] {
             by_host.extend(reply.map(|reply| (at.host.clone(), reply.comparisons)));
         }
-        let differing = evaluate_rows(by_host.into_values().flatten().collect(), &operation.plan.cluster);
+        let differing = evaluate_rows(
+            by_host.into_values().flatten().collect(),
+            &operation.plan.cluster,
+            topology.old.what.pglogical,
+        );
         unfinished.into_iter().chain(differing).collect()
     }
 
@@ -131,7 +135,7 @@ impl Api {
         topology: &TrafficTopology,
     ) -> Vec<Blocker> {
         let results = self.validations(operation, topology).into_values().flatten().collect();
-        evaluate_rows(results, &operation.plan.cluster).into_iter().collect()
+        evaluate_rows(results, &operation.plan.cluster, topology.old.what.pglogical).into_iter().collect()
     }
 
     /// The validation results by host. A result stays on the host that ran the validation, which may be that of
@@ -194,7 +198,7 @@ fn schema_key(operation: &Operation) -> String {
 }
 
 /// A blocker while tables differ according to the latest complete validation, or to a later one.
-fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str) -> Option<Blocker> {
+fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool) -> Option<Blocker> {
     let complete =
         results.iter().filter(|result| result.scope.is_empty()).map(|result| result.seconds_ago).min();
     results.retain(|result| complete.is_none_or(|complete| result.seconds_ago <= complete));
@@ -208,10 +212,16 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str) -> Option<Blocker>
         named => first_items(names.into_iter(), named.max(usize::try_from(most).unwrap_or(usize::MAX))),
     };
     let message = "the last validation found rows that differ between the two clusters";
-    let error = Diagnostic::new(Code::ValidationFoundDifferences, message).with_hint(format!(
-        "Run \"pgleap evidence {cluster}\" to see the keys, and \"pgleap resync {cluster} --tables TABLE\" to \
-         copy a table again, which deletes the rows that only the subscriber has."
-    ));
+    let repair = if lacks_resync {
+        "correct the rows; see docs/runbook.md, \"Repair rows on the subscriber\"".to_owned()
+    } else {
+        format!(
+            "\"pgleap resync {cluster} --tables TABLE\" to copy a table again, which deletes the rows that only the \
+             subscriber has"
+        )
+    };
+    let error = Diagnostic::new(Code::ValidationFoundDifferences, message)
+        .with_hint(format!("Run \"pgleap evidence {cluster}\" to see the keys, and {repair}."));
     Some(blocker(error, Some(DIFFERING_ROWS), tables))
 }
 
@@ -362,7 +372,7 @@ mod tests {
             (vec![result(9, "", &["app: public.t"]), result(1, "", &[])], None),
             (vec![of_older_agent], Some("1 table")),
         ] {
-            match (evaluate_rows(results.clone(), "shop"), named) {
+            match (evaluate_rows(results.clone(), "shop", false), named) {
                 (None, None) => {}
                 (Some(blocker), Some(named)) if blocker.items[0].contains(named) => {}
                 (blocker, _) => panic!("{results:?}: {blocker:?}"),

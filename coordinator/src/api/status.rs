@@ -401,8 +401,9 @@ pub(super) fn next(operation: &Operation) -> String {
         }
         Lifecycle::Stopped(_) if has_stopped_with(operation, Code::LocalWrites) => {
             match operation.plan.uses_pglogical() {
-                true if writer == Side::New => format!("pgleap finish {cluster}"),
-                true => format!("pgleap cancel {cluster}"),
+                true => {
+                    format!("pgleap evidence {cluster}   (once the rows are resolved: pgleap retry {id})")
+                }
                 false => format!("pgleap retry {id} --carry"),
             }
         }

@@ -118,6 +118,7 @@ impl Api {
         let nodes = ComparedNodes {
             writer: topology.leader(writer).what.name.clone(),
             follower: topology.leader(writer.other()).what.name.clone(),
+            lacks_resync: topology.old.what.pglogical,
         };
         let (out, events) = mpsc::channel(64);
         let (api, stop, peer) = (self.clone(), self.stop.clone(), caller.peer.clone());

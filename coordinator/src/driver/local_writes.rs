@@ -1,6 +1,9 @@
 //! Reports on fenced databases. A client may have written rows on the subscriber regardless, and databases may
 //! still be fenced on the cluster that accepts writes.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::quote::literal;
+use pgleap_common::statements::output_options;
 use pgleap_common::units::count;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Cluster, Leader, ObserveReply, StrayRows};
@@ -43,11 +46,11 @@ fn table(writes: &StrayRows) -> String {
     format!("table {} in database \"{}\"", writes.table, writes.database)
 }
 
-/// Reports local writes on the subscriber, with the commands to run. None: there are none.
+/// Reports local writes on a node, which has this publication, with the commands to run. None: there are none.
 pub fn written(
     cluster: &str,
     (side, writer): (Side, Side),
-    node: &Node,
+    (node, publication): (&Node, &str),
     observation: &ObserveReply,
 ) -> Option<(Diagnostic, Vec<String>)> {
     let first = observation.strays.first().filter(|_| side != writer)?;
@@ -64,16 +67,15 @@ pub fn written(
     );
     let reason = Diagnostic::new(Code::LocalWrites, message)
         .with_detail(format!("It is the subscriber, so these writes are missing on the {writer} cluster."));
-    if node.pglogical {
-        let hint = "Stop the client that writes there. An upgrade from PostgreSQL 9.6 cannot reconcile these rows: \
-            save those that you need, and end the operation.";
-        return Some((reason.with_hint(hint), Vec::new()));
-    }
-    let reason = reason.with_hint(format!(
+    let reason = reason.with_hint(if node.pglogical {
+        format!("Stop the client that writes there, then handle the rows manually: see the commands below, and {GUIDE}.")
+    } else {
+        format!(
             "Stop the client that writes there, then run \"pgleap retry {cluster} --carry\" to copy inserted rows \
              to the {writer} cluster. Handle updated, deleted or unwanted rows manually: see the commands below, \
              and {GUIDE}."
-        ));
+        )
+    });
     let mut evidence: Vec<String> = observation
         .strays
         .iter()
@@ -82,6 +84,7 @@ pub fn written(
     let mut databases: Vec<(&str, &str)> =
         observation.strays.iter().map(|writes| (writes.database.as_str(), writes.slot.as_str())).collect();
     databases.dedup();
+    let version = PgVersion(node.major);
     for (database, slot) in databases {
         let psql = format!(
             "psql -h {} -p {} -U {} -d {}",
@@ -90,14 +93,26 @@ pub fn written(
             shell(&node.superuser),
             shell(database)
         );
-        evidence.push(format!(
-            "{TO_SEE}, on host {}: {psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
-             -c \"SELECT data FROM pg_logical_slot_peek_changes('pgleap_strays', NULL, NULL, 'only-local', 'on', 'skip-empty-xacts', 'on')\"",
-            node.host
-        ));
-        evidence.push(format!(
-            "{TO_DISCARD}: {psql} -c \"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())\""
-        ));
+        evidence.push(if version.has(Feature::SlotCopies) {
+            format!(
+                "{TO_SEE}, on host {}: {psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
+                 -c \"SELECT data FROM pg_logical_slot_peek_changes('pgleap_strays', NULL, NULL, 'only-local', 'on', 'skip-empty-xacts', 'on')\"",
+                node.host
+            )
+        } else {
+            format!("{TO_SEE}: run \"pgleap validate {cluster}\", then \"pgleap evidence {cluster}\"")
+        });
+        let discard = if version.has(Feature::SlotAdvance) {
+            format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())")
+        } else {
+            let options =
+                Vec::from_iter(output_options(publication, node.pglogical).iter().map(|text| literal(text)));
+            let options = options.join(", ").replace('"', "\\\"");
+            format!(
+                "SELECT count(*) FROM pg_logical_slot_get_binary_changes('{slot}', NULL, NULL, {options})"
+            )
+        };
+        evidence.push(format!("{TO_DISCARD}: {psql} -c \"{discard}\""));
     }
     Some((reason, evidence))
 }
@@ -142,7 +157,7 @@ mod tests {
 
     #[test]
     fn local_writes_are_reported_with_the_commands_to_run() {
-        let node = Node { name: "o1".into(), host: "h1".into(), port: 5432, ..Node::default() };
+        let node = Node { name: "o1".into(), host: "h1".into(), port: 5432, major: 15, ..Node::default() };
         let writes = |database: &str, table: &str, rows| StrayRows {
             database: database.into(),
             table: table.into(),
@@ -153,12 +168,13 @@ mod tests {
         let strays = vec![writes("it's", "public.visit", 16), writes("it's", "public.page", 2)];
         let observation = ObserveReply { strays, ..ObserveReply::default() };
         assert_eq!(
-            written("shop", (Side::Old, Side::Old), &node, &observation),
+            written("shop", (Side::Old, Side::Old), (&node, "tag"), &observation),
             None,
             "the cluster that accepts writes"
         );
-        assert_eq!(written("shop", (Side::Old, Side::New), &node, &ObserveReply::default()), None);
-        let (reason, evidence) = written("shop", (Side::Old, Side::New), &node, &observation).unwrap();
+        assert_eq!(written("shop", (Side::Old, Side::New), (&node, "tag"), &ObserveReply::default()), None);
+        let (reason, evidence) =
+            written("shop", (Side::Old, Side::New), (&node, "tag"), &observation).unwrap();
         assert!(reason.is(Code::LocalWrites), "{reason}");
         for fact in ["16 rows", "public.visit", "\"it's\"", "1 more table)", "\"o1\"", "old cluster"] {
             assert!(reason.message.contains(fact), "{fact}: {reason}");
@@ -172,6 +188,14 @@ mod tests {
         let commands = Vec::from_iter(evidence.iter().filter_map(|line| split_command(line)?.1.get(..7)));
         assert_eq!(commands, ["psql -h"; 2]);
         assert_eq!(split_command("table a: psql -c evil"), None);
+        for (major, lists, discards) in
+            [(11, "pgleap validate", "slot_advance"), (10, "pgleap validate", "'proto_version'")]
+        {
+            let node = Node { major, ..node.clone() };
+            let (_, evidence) =
+                written("shop", (Side::Old, Side::New), (&node, "tag"), &observation).unwrap();
+            assert!(evidence[2].contains(lists) && evidence[3].contains(discards), "{major}: {evidence:?}");
+        }
         let summary = summary(&observation.strays);
         assert!(summary.starts_with("18 rows") && summary.contains("16 in table public.visit"), "{summary}");
     }

@@ -161,7 +161,10 @@ impl WatchTask {
                 let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
                     let node = Node { port: self.topology.port(&at.what, writer), ..at.what.clone() };
-                    local_writes::written(cluster, (*side, writer), &node, reply).filter(|_| leader)
+                    let names = &self.topology.cluster;
+                    let publication = if *side == Side::Old { &names.tag } else { &names.reverse_tag };
+                    local_writes::written(cluster, (*side, writer), (&node, publication), reply)
+                        .filter(|_| leader)
                 };
                 disturbance((*side, writer), &at.what.name, (leader, timeline), reply, &mut first)
                     .or_else(|| {

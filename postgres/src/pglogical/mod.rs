@@ -16,14 +16,3 @@ pub(crate) use self::catalogs::substitute;
 
 /// The output plugin of its slots.
 pub const PLUGIN: &str = "pglogical_output";
-
-/// The plugin's options for the changes of a publication. Each change has one byte more than that of `pgoutput` before the
-/// table's OID. Changes that have a replication origin are left out, unless they are asked for.
-pub fn options(publication: &str, with_origins: bool) -> Vec<String> {
-    let mut options = vec!["startup_params_format", "1", "min_proto_version", "1", "max_proto_version", "1"];
-    options.extend(["pglogical.replication_set_names", publication]);
-    if with_origins {
-        options.extend(["pglogical.forward_origins", "all"]);
-    }
-    options.into_iter().map(str::to_owned).collect()
-}

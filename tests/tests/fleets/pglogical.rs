@@ -5,6 +5,8 @@
 //! - in both directions, replication survives a killed agent and a crashed subscriber, and carries exact values,
 //!   TRUNCATE and new roles, and sequences continue;
 //! - DDL and the TRUNCATE of a referenced table are refused, except on temporary tables;
+//! - a subscription that an operator disables is reported, and that of the publisher cannot be enabled;
+//! - the commands in the evidence resolve a local write;
 //! - a hash index works after the upgrade;
 //! - `check` refuses tables that pglogical cannot replicate;
 //! - a conflict stops replication, and `status` reports it;
@@ -184,6 +186,9 @@ async fn switch_and_finish(scenario: &mut Scenario) -> Result<()> {
         println!("replication from the {writer:?} cluster");
         replicates_values(scenario, writer).await?;
         refuses_ddl(scenario.leader(writer)).await?;
+        ignores_temporary_table(scenario, writer).await?;
+        sees_manual_changes(scenario, writer).await?;
+        resolves_local_write(scenario, writer).await?;
         replicates_role(scenario, writer).await?;
         truncate_during_crashes(scenario, writer).await?;
         scenario.switch().await?;
@@ -284,13 +289,79 @@ async fn replicates_values(scenario: &Scenario, writer: Side) -> Result<()> {
 
 async fn refuses_ddl(publisher: &Server) -> Result<()> {
     let client = connect(&publisher.direct(DATABASE)).await?;
-    for statement in ["TRUNCATE shop.customers CASCADE", "CREATE TABLE shop.refused (id int PRIMARY KEY)"] {
+    for statement in [
+        "TRUNCATE shop.customers CASCADE",
+        "CREATE TABLE shop.refused (id int PRIMARY KEY)",
+        "CREATE RULE \"a on pg_temp\" AS ON DELETE TO shop.samples DO INSTEAD NOTHING",
+    ] {
         let error = client.batch_execute(statement).await.err();
         let code = error.as_ref().and_then(|error| error.code()).map(|code| code.code());
         ensure!(code == Some("PGLEA"), "{statement} on {}: {error:?}", publisher.name);
     }
-    let temporary = "CREATE TEMP TABLE scratch (id int); INSERT INTO scratch VALUES (1); TRUNCATE scratch; DROP TABLE scratch";
+    let temporary = "CREATE TEMP TABLE scratch (id int); CREATE RULE kept AS ON DELETE TO scratch DO INSTEAD NOTHING; \
+        CREATE POLICY open ON scratch USING (true); INSERT INTO scratch VALUES (1); TRUNCATE scratch; DROP TABLE scratch";
     client.batch_execute(temporary).await.context("using a temporary table")
+}
+
+/// The subscriber would stop at the `TRUNCATE` of a table that it does not have.
+async fn ignores_temporary_table(scenario: &Scenario, writer: Side) -> Result<()> {
+    let publisher = scenario.leader(writer);
+    let function = "SELECT oid::regproc::text FROM pg_proc WHERE proname = 'announce_truncate'";
+    let function = publisher.value(DATABASE, function).await?.context("no trigger function")?;
+    let attach = format!(
+        "CREATE TEMP TABLE scratch (id int); \
+         CREATE TRIGGER announce AFTER TRUNCATE ON scratch EXECUTE PROCEDURE {function}(); TRUNCATE scratch"
+    );
+    publisher.execute(DATABASE, &attach).await?;
+    scenario.drain(writer).await
+}
+
+async fn sees_manual_changes(scenario: &Scenario, writer: Side) -> Result<()> {
+    let alter = |action| {
+        format!(
+            "SET transaction_read_only = off; \
+             SELECT pglogical.alter_subscription_{action}(sub_name) FROM pglogical.subscription"
+        )
+    };
+    // The old cluster gets its subscription in the first switchover.
+    if writer == Side::New {
+        let error = scenario.leader(writer).execute(DATABASE, &alter("enable")).await.err();
+        ensure!(format!("{error:?}").contains("does not have a slot name"), "on the publisher: {error:?}");
+    }
+
+    let subscriber = scenario.leader(writer.other());
+    subscriber.execute(DATABASE, &alter("disable")).await?;
+    let ran = scenario.fleet.pgleap(&["validate", &scenario.fleet.name]).await?;
+    ensure!(ran.text().contains("is disabled"), "{}", ran.text());
+    subscriber.execute(DATABASE, &alter("enable")).await?;
+    scenario.drain(writer).await
+}
+
+async fn resolves_local_write(scenario: &Scenario, writer: Side) -> Result<()> {
+    let (subscriber, name) = (scenario.leader(writer.other()), &scenario.fleet.name);
+    let insert = "SET transaction_read_only = off; INSERT INTO shop.samples (id) VALUES (-1)";
+    subscriber.execute(DATABASE, insert).await?;
+    let stopped = scenario.fleet.wait_stopped("the row to be reported", AGENT_TIMEOUT).await?;
+    let ran = scenario.fleet.pgleap(&["validate", name]).await?;
+    ensure!(ran.text().contains("shop.samples") && !ran.text().contains("resync"), "{}", ran.text());
+
+    subscriber
+        .execute(DATABASE, "SET transaction_read_only = off; DELETE FROM shop.samples WHERE id = -1")
+        .await?;
+    let (_, discard) =
+        stopped.evidence.last().and_then(|line| line.split_once(": psql ")).context("no command")?;
+    let discard = format!("{} {discard}", subscriber.bin_dir.join("psql").display());
+    // The agent may be reading the slot.
+    eventually(&discard, AGENT_TIMEOUT, || async {
+        let output = scenario.fleet.base.command("sh").arg("-c").arg(&discard).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(Some(()))
+    })
+    .await?;
+    scenario.fleet.pgleap_ok(&["retry", name]).await?;
+    scenario.fleet.wait_done(AGENT_TIMEOUT).await?;
+    scenario.fleet.pgleap_ok(&["validate", name]).await?;
+    can_switch_over(scenario, writer).await
 }
 
 async fn replicates_role(scenario: &Scenario, writer: Side) -> Result<()> {

@@ -195,7 +195,8 @@ impl Step for KeepTrafficStep {
             && let Err(error) = pgleap_host::upgrade::unload_pglogical::run(cx, node).await
         {
             // A preloaded library without its extension does nothing.
-            cx.report.log("pgleap", Code::ManualCleanup.annotate(error.to_string()));
+            let task = format!("{error}; remove it yourself before you uninstall pglogical");
+            cx.report.log("pgleap", Code::ManualCleanup.annotate(task));
         }
         // From now on the data directory is an ordinary one, and no undo may remove it.
         if cx.finishing && stays && marker::made_by_operation(cx, Path::new(&node.data_dir))? {
