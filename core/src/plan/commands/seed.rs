@@ -5,7 +5,7 @@ use super::super::quote::{program, psql};
 use super::start_server;
 use crate::fleet::NewNodeSpec;
 use crate::plan::action::with_copies;
-use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::pg_version::{Feature, PgVersion, substitute};
 use pgleap_common::quote::{conninfo, literal, sh};
 use pgleap_proto::node::SeedPatroni;
 use pgleap_proto::step::DatabaseSlot;
@@ -118,7 +118,9 @@ pub(in crate::plan) fn start(draft: &Draft<'_>, node: &NewNodeSpec) -> Vec<Strin
         let enable = format!("{} --enable -D {}", program(&seed, "pg_checksums"), sh(&seed.data_dir));
         commands.extend([super::stop_server(&seed), enable, start]);
     }
-    commands.push(psql(&seed, "postgres", &["SELECT pg_last_wal_replay_lsn()".to_owned()]));
+    let replayed =
+        substitute("SELECT pg_last_wal_replay_lsn()", |name| PgVersion(seed.major).substitute(name));
+    commands.push(psql(&seed, "postgres", &[replayed]));
     commands
 }
 
