@@ -106,6 +106,21 @@ fn names(data_dir: &Path, record: &KeepTraffic) -> Result<Vec<String>> {
 mod tests {
     use super::*;
     use pgleap_proto::Lsn;
+    use pgleap_proto::traffic::{Cluster, Side, SideDatabase};
+
+    #[test]
+    fn slots_of_streams_are_left_over_with_that_of_their_database() {
+        let database = SideDatabase { forward_slot: "pgleap_abc123_5".into(), ..SideDatabase::default() };
+        let cluster =
+            Cluster { tag: "pgleap_abc123".into(), databases: vec![database], ..Cluster::default() };
+        let standby =
+            KeepTraffic { cluster: Some(cluster), side: Side::Old.into(), ..KeepTraffic::default() };
+        let primary = KeepTraffic { leader: true, ..standby.clone() };
+        for name in ["pgleap_abc123_5", "pgleap_abc123_5_t", "pgleap_abc123_5_s2of4"] {
+            assert!(is_left_over(name, &standby) && !is_left_over(name, &primary), "{name}");
+        }
+        assert!(!is_left_over("pgleap_def456_5_s2of4", &standby), "of another operation");
+    }
 
     #[test]
     fn only_a_standbys_own_slots_are_stale_during_the_operation() {
