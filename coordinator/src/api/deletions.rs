@@ -150,6 +150,9 @@ impl Api {
                 losses.push(LossKind::Redundancy.of("", text));
             }
         }
+        // Several searches can fail for the same reason.
+        let mut seen = BTreeSet::new();
+        losses.retain(|one| seen.insert((one.accept.clone(), one.description.clone())));
         losses
     }
 

@@ -149,9 +149,10 @@ async fn roll_back_and_finish(scenario: &mut Scenario, before: &[Record]) -> Res
 /// serves some reads. Clients wait until the host is abandoned, and then continue on the old cluster with every
 /// acknowledged write. `cancel` restores the reads.
 async fn target_is_permanently_lost(scenario: &mut Scenario) -> Result<()> {
-    if at_rest(scenario).await? == Side::New {
+    if at_rest(scenario).await? == Side::Old {
         scenario.switch().await?;
     }
+    scenario.switch().await?;
     let name = scenario.fleet.name.clone();
     scenario.fleet.pgleap_ok(&["switch-reads", &name, "--percent", "50"]).await?;
     let both = || async { Ok((reads_of(scenario).await? == (true, true)).then_some(())) };
@@ -181,7 +182,11 @@ async fn target_is_permanently_lost(scenario: &mut Scenario) -> Result<()> {
     scenario.poolers_point_to(Side::Old).await?;
     let again = scenario.try_switch(Side::Old).await?;
     ensure!(again.code == 1 && again.text().contains("PGL-4008"), "{}: {}", again.code, again.text());
-    scenario.cancel().await?;
+    // The lost node has accepted writes before.
+    let (cancel, loss) = (["cancel", &name, "--yes", "--wait"], format!("loss:uninspected:{}", lost.name));
+    let refused = scenario.fleet.pgleap(&cancel).await?;
+    ensure!(refused.code == 1 && refused.text().matches(&loss).count() == 1, "{}", refused.text());
+    scenario.fleet.pgleap_ok(&[&cancel[..], &["--accept", &loss]].concat()).await?;
     // The original weights are restored. The load balancer's health checks exclude the removed servers.
     let weights = scenario.fleet.balancer.as_ref().context("no balancer")?.servers().await?;
     ensure!(
