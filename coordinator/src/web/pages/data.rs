@@ -13,6 +13,7 @@ use crate::web::login::Visitor;
 
 pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
     let comparisons = status.traffic.as_ref().map_or(&[][..], |traffic| &traffic.comparisons);
+    let has_resync = !PgVersion(status.old_major).needs_pglogical();
     html! {
         h2 { "Rows and schemas" }
         div {
@@ -32,7 +33,7 @@ pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     @for name in &last.unresolved_tables {
                         li {
                             code { (name) } " "
-                            @if let Some((database, table)) = name.split_once(": ").filter(|_| visitor.peer.role == Role::Operator) {
+                            @if let Some((database, table)) = name.split_once(": ").filter(|_| has_resync && visitor.peer.role == Role::Operator) {
                                 a href=(url(&format!("{}/resync", path(status)), &[("database", database), ("table", table)])) { "Resynchronize…" }
                             }
                         }
@@ -42,7 +43,7 @@ pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
         }
         ul class="actions" {
             li { (button(visitor, status, Action::Diff, true)) }
-            li { (button(visitor, status, Action::Resync, false)) }
+            @if has_resync { li { (button(visitor, status, Action::Resync, false)) } }
             li { (command(&format!("pgleap validate {}", status.cluster))) }
         }
     }

@@ -279,6 +279,15 @@ fn name_in_a_command_stays_one_quoted_word() {
 }
 
 #[test]
+fn upgrade_from_9_6_offers_no_resync() {
+    for (old_major, is_offered) in [(15, true), (9, false)] {
+        let mut cluster = healthy();
+        cluster.status.old_major = old_major;
+        assert_eq!(data::data(&visitor(), &cluster.status).0.contains("/resync"), is_offered, "{old_major}");
+    }
+}
+
+#[test]
 fn commands_of_local_writes_and_of_the_manual_can_be_copied() {
     let mut cluster = before_switchover();
     cluster.status.diagnostic = Some(Diagnostic::new(Code::LocalWrites, "1 row"));
