@@ -138,22 +138,24 @@ impl Api {
             losses.extend(self.other_primary(operation, topology).await.err());
         }
         if after.status == Lifecycle::Finishing && deletions::expects_standby(operation) {
-            let kept = topology.leader(operation.traffic.writer);
-            // `check_dependents` reports a primary that cannot be inspected.
-            if let Ok(Some(found)) = self.inspect_neighbors(kept, false, RESPONSE_TIMEOUT).await
-                && found.receivers.is_empty()
-            {
-                let text = format!(
-                    "the only current replica of node {}, which has no streaming standby",
-                    kept.what.name
-                );
-                losses.push(LossKind::Redundancy.of("", text));
-            }
+            losses.extend(self.lost_redundancy(operation.traffic.writer, topology).await);
         }
         // Several searches can fail for the same reason.
         let mut seen = BTreeSet::new();
         losses.retain(|one| seen.insert((one.accept.clone(), one.description.clone())));
         losses
+    }
+
+    /// After a failover that the operation has not adopted, the primary is not the plan's. `check_dependents` reports a
+    /// primary that cannot be inspected.
+    async fn lost_redundancy(&self, kept: Side, topology: &TrafficTopology) -> Option<OnlyCopy> {
+        let nodes = self.inspect_cluster(topology, kept, RESPONSE_TIMEOUT).await;
+        let (primary, _) = nodes.iter().find(|(_, found)| {
+            matches!(found, Ok(Some(found)) if found.receiver_name.is_empty() && found.receivers.is_empty())
+        })?;
+        let text =
+            format!("the only current replica of node {}, which has no streaming standby", primary.what.name);
+        Some(LossKind::Redundancy.of("", text))
     }
 
     /// The rows that were written on the subscriber, for a command that keeps or saves them. A failed search counts only

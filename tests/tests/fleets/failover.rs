@@ -76,12 +76,18 @@ async fn require_writable(scenario: &Scenario, server: &Server) -> Result<()> {
 }
 
 /// Starts a former primary as a standby of the new one, as Patroni does when its host returns.
-async fn restart_as_standby(scenario: &Scenario, former: &Server, leader: &Server) -> Result<()> {
+pub async fn restart_as_standby(scenario: &Scenario, former: &Server, leader: &Server) -> Result<()> {
     std::fs::write(former.data_dir.join("standby.signal"), "")?;
     scenario.fleet.base.user.own(&former.data_dir.join("standby.signal"))?;
     let auto = former.data_dir.join("postgresql.auto.conf");
     let mut text = std::fs::read_to_string(&auto)?;
-    text.push_str(&format!("primary_conninfo = 'host={} port={}'\n", leader.address, leader.port));
+    // Of two values for a keyword, the last one counts.
+    let sql = format!(
+        "SELECT quote_literal(current_setting('primary_conninfo') || ' host={} port={} application_name={}')",
+        leader.address, leader.port, former.name
+    );
+    let conninfo = leader.value("postgres", &sql).await?.context("no connection string")?;
+    text.push_str(&format!("primary_conninfo = {conninfo}\n"));
     std::fs::write(&auto, text)?;
     former.start(&scenario.fleet.base).await
 }

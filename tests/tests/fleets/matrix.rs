@@ -60,6 +60,11 @@ async fn from_9_6_under_patroni() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn from_9_6_is_finished_after_a_failover() -> Result<()> {
+    crate::pglogical::run_with_failover("18").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn from_9_6_is_cancelled() -> Result<()> {
     crate::pglogical::run_cancelled_operation("18").await
 }

@@ -11,6 +11,7 @@
 //! - `check` refuses tables that pglogical cannot replicate;
 //! - a conflict stops replication, and `status` reports it;
 //! - Patroni keeps the slots, and a lost idle slot is replaced;
+//! - a failover stops the operation, which can then be finished;
 //! - `finish` and `cancel` leave nothing of pglogical or pgleap.
 
 use std::time::Duration;
@@ -94,6 +95,37 @@ pub async fn run_under_patroni(new: &str) -> Result<()> {
     let Some(mut scenario) = begin(options, new).await? else { return Ok(()) };
     let result = restart_and_lose_a_slot(&mut scenario).await;
     conclude(scenario, result).await
+}
+
+pub async fn run_with_failover(new: &str) -> Result<()> {
+    let Some(mut scenario) = begin(switching::options(&[]), new).await? else { return Ok(()) };
+    let result = fail_over_and_finish(&mut scenario).await;
+    conclude(scenario, result).await
+}
+
+async fn fail_over_and_finish(scenario: &mut Scenario) -> Result<()> {
+    prepare_for_switchover(scenario).await?;
+    scenario.switch().await?;
+    let (fleet, name) = (&scenario.fleet, &scenario.fleet.name);
+    let (former, promoted) = (&fleet.new[0], &fleet.new[1]);
+    former.stop(&fleet.base).await?;
+    promoted.execute("postgres", "SELECT pg_promote()").await?;
+    let stopped = fleet.wait_stopped("the failover to be reported", AGENT_TIMEOUT).await?;
+    ensure!(stopped.next.starts_with("pgleap finish"), "{}", stopped.next);
+
+    let refused = fleet.pgleap(&["finish", name, "--dry-run"]).await?.text();
+    ensure!(refused.contains("loss:redundancy"), "without a standby: {refused}");
+    crate::failover::restart_as_standby(scenario, former, promoted).await?;
+    former.catch_up(promoted).await?;
+    fleet.pgleap_ok(&["finish", name, "--yes"]).await?;
+
+    former.catch_up(promoted).await?;
+    for node in [promoted, former, scenario.leader(Side::Old)] {
+        has_no_leftovers(scenario, node).await?;
+    }
+    does_not_preload_pglogical(scenario).await?;
+    ensure!(switching::accepts_writes(&promoted.direct(DATABASE)).await, "{} rejects writes", promoted.name);
+    scenario.is_clean(promoted).await
 }
 
 async fn restart_and_lose_a_slot(scenario: &mut Scenario) -> Result<()> {
@@ -210,13 +242,18 @@ async fn switch_and_finish(scenario: &mut Scenario) -> Result<()> {
     for side in [Side::Old, Side::New] {
         has_no_leftovers(scenario, scenario.leader(side)).await?;
     }
+    does_not_preload_pglogical(scenario).await?;
+    scenario.nothing_is_left(Side::New).await?;
+    scenario.is_clean_and_fenced(scenario.leader(Side::Old)).await
+}
+
+async fn does_not_preload_pglogical(scenario: &Scenario) -> Result<()> {
     for node in &scenario.fleet.new {
         let preloaded = "SELECT setting FROM pg_file_settings WHERE name = 'shared_preload_libraries' ORDER BY seqno DESC";
         let preloaded = node.value("postgres", &format!("{preloaded} LIMIT 1")).await?.unwrap_or_default();
         ensure!(!preloaded.contains("pglogical"), "{} would preload {preloaded}", node.name);
     }
-    scenario.nothing_is_left(Side::New).await?;
-    scenario.is_clean_and_fenced(scenario.leader(Side::Old)).await
+    Ok(())
 }
 
 async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
