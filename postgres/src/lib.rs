@@ -39,4 +39,4 @@ pub mod unread;
 pub mod upstream;
 pub mod wire;
 
-pub use server::{LocalHost, Server, ServerId, client_program, pg_dump};
+pub use server::{LocalHost, PROGRAM_OPTIONS, Server, ServerId, client_program, pg_dump};

@@ -104,6 +104,11 @@ impl<'a> LocalHost<'a> {
     }
 }
 
+/// `PGOPTIONS` that override the defaults of the role and of the database, whose owner may have chosen them. A standby
+/// refuses serializable transactions.
+pub const PROGRAM_OPTIONS: &str =
+    r"-c role=none -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_isolation=read\ committed";
+
 /// A client program of any node, such as `psql`, with the node's environment.
 pub fn client_program(node: &Node, name: &str) -> Program {
     let mut program = Program::new(Path::new(&node.bin_dir).join(name));
@@ -114,7 +119,7 @@ pub fn client_program(node: &Node, name: &str) -> Program {
 
 /// Dumps a database of any node in the custom format, without its subscriptions.
 pub fn pg_dump(node: &Node, database: &str) -> Program {
-    let options = "-c standard_conforming_strings=on -c role=none";
+    let options = format!("{PROGRAM_OPTIONS} -c standard_conforming_strings=on");
     let program = client_program(node, "pg_dump")
         .arg("--format=custom")
         .args((!PgVersion(node.major).needs_pglogical()).then_some("--no-subscriptions"))

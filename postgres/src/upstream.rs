@@ -11,6 +11,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::program::Program;
 use serde::de::DeserializeOwned;
 
+use crate::PROGRAM_OPTIONS;
 use crate::dialect::Dialect;
 
 const TIME_LIMIT: &str = "SET statement_timeout = '60s'";
@@ -43,11 +44,14 @@ pub async fn identify_in(node: &Node, upstream: &Conninfo, database: &str) -> Re
 }
 
 async fn identify_by(node: &Node, upstream: &Conninfo, kind: Kind<'_>) -> Result<Identity> {
-    // A WAL sender of 9.6 has no SHOW, and psql 9.6 has no such variable. A standby has its upstream's major version.
-    let version = match (PgVersion(node.major).needs_pglogical(), kind) {
-        (true, Kind::Physical) => r"\echo 90600",
-        (false, _) if node.pglogical => r"\echo :SERVER_VERSION_NUM",
-        _ => "SHOW server_version_num",
+    // A WAL sender of 9.6 has no SHOW, and psql 9.6 has no such variable. A standby has its upstream's major version,
+    // and a subscription of pglogical does not depend on it.
+    let version = if PgVersion(node.major).needs_pglogical() {
+        r"\echo 90600"
+    } else if node.pglogical {
+        r"\echo :SERVER_VERSION_NUM"
+    } else {
+        "SHOW server_version_num"
     };
     let psql = psql(node, upstream, kind, &["IDENTIFY_SYSTEM", version])?;
     let printed = psql.run().await.map_err(|e| unreachable(node, upstream, "for replication", e))?;
@@ -209,7 +213,7 @@ pub fn psql(node: &Node, login: &Conninfo, kind: Kind<'_>, commands: &[impl AsRe
         Kind::Physical | Kind::Client(_) => psql,
         Kind::Logical(_) | Kind::Sql(_) => psql
             .env("PGCLIENTENCODING", "UTF8")
-            .env("PGOPTIONS", "-c search_path= -c statement_timeout=0 -c lock_timeout=0"),
+            .env("PGOPTIONS", format!("{PROGRAM_OPTIONS} -c search_path=")),
     })
 }
 
@@ -234,6 +238,8 @@ fn unreachable(node: &Node, upstream: &Conninfo, how: &str, error: StepError) ->
     // libpq has no error codes for failed connections. Programs run in the C locale.
     let hint = if cause.contains("Connection refused") {
         "If the server is not running, start it, then retry. Otherwise check its address and port."
+    } else if cause.contains("max_wal_senders") {
+        "End a replication connection to that server, or increase max_wal_senders and restart it. Then retry."
     } else {
         "Check the address, pg_hba.conf, the user and the password file."
     };

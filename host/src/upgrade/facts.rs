@@ -62,8 +62,9 @@ pub async fn read(seed: &Node) -> Result<SeedFacts> {
     let context = || {
         format!("could not read the properties of node {} (PostgreSQL {})", seed.name, PgVersion(seed.major))
     };
-    // The session's own settings would hide those of the files.
-    session.batch_execute("RESET ALL; SET search_path = ''").await.with_context(context)?;
+    // The session's own settings would hide those of the files. A standby refuses serializable transactions.
+    let reset = "RESET ALL; SET search_path = ''; SET default_transaction_isolation = 'read committed'";
+    session.batch_execute(reset).await.with_context(context)?;
     let locale = match PgVersion(seed.major) {
         version if !version.has(Feature::DatabaseCollations) => {
             "'c' AS provider, NULL::text AS locale, NULL::text AS rules"

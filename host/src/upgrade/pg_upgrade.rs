@@ -8,6 +8,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::event_triggers::quiet_login;
+use pgleap_postgres::PROGRAM_OPTIONS;
 use pgleap_proto::node::Node;
 use pgleap_system::context::Context;
 use pgleap_system::deletions::{self, Evidence};
@@ -57,7 +58,8 @@ pub fn command(
         program.env.entry(key.clone()).or_insert_with(|| value.clone());
     }
     // A login trigger would write rows that the old cluster lacks.
-    program.env.entry("PGOPTIONS".into()).or_default().push_str(&format!(" {}", quiet_login(seed.major)));
+    let options = format!(" {PROGRAM_OPTIONS} {}", quiet_login(seed.major));
+    program.env.entry("PGOPTIONS".into()).or_default().push_str(&options);
     if mode == Mode::CheckLive {
         program = program.args(["--check", "--old-port", &seed.port.to_string()]);
     }

@@ -137,7 +137,8 @@ impl Scratch {
     /// A client program that connects to the cluster. Restored defaults of roles and databases do not keep it
     /// from writing.
     pub fn client(&self, name: &str) -> Program {
-        program(&self.node, name).env("PGOPTIONS", "-c default_transaction_read_only=off").args([
+        let options = format!("{} -c default_transaction_read_only=off", pgleap_postgres::PROGRAM_OPTIONS);
+        program(&self.node, name).env("PGOPTIONS", options).args([
             "-h",
             &self.node.socket_dir,
             "-p",

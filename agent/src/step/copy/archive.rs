@@ -8,6 +8,7 @@ use std::path::Path;
 use pgleap_common::quote::conninfo;
 use pgleap_host::pg::program;
 use pgleap_host::upgrade::restore_errors::Failures;
+use pgleap_postgres::PROGRAM_OPTIONS;
 use pgleap_postgres::run_as::restore;
 use pgleap_postgres::{LocalHost, sql, upstream};
 use pgleap_proto::node::{Conninfo, Node};
@@ -17,8 +18,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use crate::step::upgrade::update_extensions;
 
 /// These override the defaults of the server, the role and the database.
-const SETTINGS: &str =
-    "-c standard_conforming_strings=on -c role=none -c lc_monetary=C -c IntervalStyle=postgres";
+const SETTINGS: &str = "-c standard_conforming_strings=on -c lc_monetary=C -c IntervalStyle=postgres";
 const RESTORE_SETTINGS: &str = "-c default_transaction_read_only=off -c synchronous_commit=off -c lc_messages=C \
     -c array_nulls=on -c transform_null_equals=off -c session_replication_role=replica -c jit=off";
 
@@ -88,7 +88,7 @@ impl<'a> Archive<'a> {
             .args(tag.map(|tag| format!("--exclude-schema={tag}*")))
             .args(["-w", "-f", &self.file, "-d"])
             .arg(format!("{} {}", upstream::TIMEOUTS, conninfo(source, Some(self.database), "pgleap")))
-            .env("PGOPTIONS", SETTINGS);
+            .env("PGOPTIONS", [PROGRAM_OPTIONS, SETTINGS].join(" "));
         self.cx.jobs.run(&self.job, &dump).await.map_err(|error| {
             error
                 .context(format!("could not dump the schema of database \"{}\"", self.database))
@@ -154,7 +154,7 @@ impl<'a> Archive<'a> {
             .args(options.iter().copied())
             .args(["--schema-only", "--use-list", &self.list])
             .args(["-d", &conninfo(&server, Some(database), "pgleap"), &self.file])
-            .env("PGOPTIONS", [SETTINGS, RESTORE_SETTINGS, triggers, setting].join(" "));
+            .env("PGOPTIONS", [PROGRAM_OPTIONS, SETTINGS, RESTORE_SETTINGS, triggers, setting].join(" "));
         let mut failures = Failures::default();
         let ran = cx.jobs.run_observed(&self.job, &restore, &mut |line: &str| failures.line(line)).await;
         session.batch_execute(FORGET_FILES).await.with_context(|| "could not reset the relations")?;

@@ -37,8 +37,8 @@ use pgleap_host::upgrade::fingerprint;
 use pgleap_host::upgrade::restore_errors::Failures;
 use pgleap_host::upgrade::sample_rows;
 use pgleap_host::upgrade::scratch::Scratch;
-use pgleap_postgres::sql;
 use pgleap_postgres::upstream::{Kind, psql};
+use pgleap_postgres::{PROGRAM_OPTIONS, sql};
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{Output, Rehearse, RehearsedOutput, output};
 use pgleap_system::context::{Context, REHEARSAL};
@@ -372,7 +372,7 @@ async fn dump(
     cx.report.progress(0, total, "databases dumped", "roles and settings");
     let mut dumps = vec![dump_globals(cx, node, upstream, old, scratch).await?];
     let databases = old.databases.iter().cloned().enumerate().map(|(number, database)| async move {
-        dump_database(cx, (node, upstream), scratch, (number, &database), login_options(upstream, old))
+        dump_database(cx, (node, upstream), scratch, (number, &database), &login_options(upstream, old))
             .await
             .map(|dump| (database, dump))
     });
@@ -385,9 +385,9 @@ async fn dump(
 }
 
 /// Only a superuser can keep login triggers from firing.
-fn login_options(upstream: &Conninfo, old: &OldServer) -> &'static str {
+fn login_options(upstream: &Conninfo, old: &OldServer) -> String {
     let version = PgVersion::parse(&old.version).filter(|_| upstream.user == old.install_user);
-    version.map_or("", |version| quiet_login(version.0))
+    format!("{PROGRAM_OPTIONS} {}", version.map_or("", |version| quiet_login(version.0)))
 }
 
 async fn dump_globals(
@@ -466,6 +466,8 @@ fn check_restore(
     } else if first.error.contains("could not access file") || first.error.contains("could not load library")
     {
         "Install the package that provides this library for the new major version."
+    } else if first.error.starts_with("database ") && !first.error.is_ascii() {
+        "pg_restore converts the name of a database from that database's encoding. Rename it to an ASCII name."
     } else {
         ""
     };

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::event_triggers::quiet_login;
 use pgleap_host::pg::program;
+use pgleap_postgres::PROGRAM_OPTIONS;
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Analyze, Output};
@@ -54,11 +55,10 @@ fn command(node: &Node, run: &Run, jobs: u32, is_minimal: bool) -> Program {
         .args(["--all", "--verbose", "--jobs", &jobs])
         .args(["--host", &node.socket_dir, "--port", &port, "--username", &node.superuser, "--no-password"])
         .args(run.options.iter().copied())
-        // Timeouts of the role or the database must not apply, and the progress is parsed from English
-        // messages. Synchronous standbys may not exist yet.
+        // The progress is parsed from English messages. Synchronous standbys may not exist yet.
         .env(
             "PGOPTIONS",
-            format!("-c statement_timeout=0 -c lock_timeout=0 -c lc_messages=C -c synchronous_commit=local {login}{target}"),
+            format!("{PROGRAM_OPTIONS} -c lc_messages=C -c synchronous_commit=local {login}{target}"),
         )
 }
 
