@@ -17,6 +17,9 @@ pub(super) const CHECK: Check = Check {
 /// pg_basebackup uses one for the files and one for the WAL. Afterwards the standby uses one of them.
 const SENDERS_PER_BASE_BACKUP: i64 = 2;
 
+/// Added to a proposed value, so that a backup or `check` during the operation needs no second restart.
+const SPARE: i64 = 4;
+
 fn run(view: &View<'_>) -> Verdict {
     let (leader, upstream) = (view.leader()?, view.upstream()?);
     let logical = databases(view)?.len() as i64;
@@ -24,6 +27,8 @@ fn run(view: &View<'_>) -> Verdict {
     if view.cluster.old.is_remote() {
         return Some(Vec::from_iter(free(leader, logical + super::remote::TABLE_COPIES)));
     }
+    // Until the ports are swapped, the test of the reverse connection reaches the old primary itself.
+    let logical = logical + i64::from(view.cluster.swaps_ports());
     // Base backup and subscriptions do not run at the same time.
     let same = upstream.spec == leader.spec;
     problems.extend(free(leader, if same { logical.max(SENDERS_PER_BASE_BACKUP) } else { logical }));
@@ -61,7 +66,7 @@ fn free(node: &OldView<'_>, needed: i64) -> Option<Problem> {
             ),
             CHECK.hint,
         )
-        .needing("max_wal_senders", most - free + needed)
+        .needing("max_wal_senders", most - free + needed + SPARE)
     })
 }
 
@@ -83,5 +88,16 @@ mod tests {
         let mut case = healthy();
         case.set(1, "max_wal_senders", "2");
         case.expect("senders", Error, "node ledger-old-2 on db2");
+    }
+
+    #[test]
+    fn swapped_ports_need_one_more() {
+        let mut case = healthy();
+        case.set(0, "max_wal_senders", "3");
+        case.expect_none("senders");
+        case.cluster.new.swap_ports = true;
+        case.cluster.poolers.clear();
+        case.cluster.balancers.clear();
+        case.expect("senders", Error, "3 WAL senders required, but only 2");
     }
 }
