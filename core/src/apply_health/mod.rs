@@ -354,7 +354,8 @@ enum Cause {
 
 /// Causes with their SQLSTATE. PostgreSQL uses each of these for several errors, and omits it from a text log by
 /// default, so the fragment of the English message tells them apart.
-const CAUSES: [(&str, &str, Cause); 10] = [
+const CAUSES: [(&str, &str, Cause); 11] = [
+    ("23000", "CONFLICT: remote ", Cause::Schema { fix: FIX_CONFLICT }),
     ("0A000", "row-level security enabled", Cause::Schema { fix: FIX_ROW_SECURITY }),
     ("0A000", "cannot truncate a table referenced in a foreign key", Cause::Schema { fix: FIX_TRUNCATE }),
     ("23514", "value for domain", Cause::Schema { fix: FIX_DOMAIN }),
@@ -367,6 +368,7 @@ const CAUSES: [(&str, &str, Cause); 10] = [
     ("42P01", "\" does not exist at character", Cause::Schema { fix: FIX_PATH }),
 ];
 
+const FIX_CONFLICT: &str = "insert the missing row, or delete the duplicate one; pglogical has not applied the resolution that it names";
 const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, which shows the owner all rows there; \
      before a switchover, run NO FORCE and FORCE in one transaction on the publisher";
 const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";

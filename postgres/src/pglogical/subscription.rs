@@ -31,8 +31,10 @@ const WORKER: &str = "SELECT FROM pg_stat_activity \
 
 const DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
-/// By default, pglogical overwrites a row with the same key, and only logs a missing one.
-const CONFLICT_SETTINGS: [&str; 2] = ["pglogical.conflict_resolution", "pglogical.conflict_log_level"];
+/// At this level, the report of a conflict aborts the transaction. The resolution `error` would ignore missing rows, and
+/// would batch inserts, for each of which pglogical 2.4 leaks a snapshot and logs a warning.
+const CONFLICT_SETTINGS: [(&str, &str); 2] =
+    [("pglogical.conflict_log_level", "error"), ("pglogical.conflict_resolution", "apply_remote")];
 
 /// Rows are sent as text, and pglogical would accept the publisher's defaults.
 const PORTABLE: &str = "options='-c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3'";
@@ -55,7 +57,7 @@ fn connection(session: &Session, name: &str, publisher: &Conninfo, slot: &Databa
 pub async fn create(session: &Session, name: &str, publication: &str, slot: &DatabaseSlot) -> Result<()> {
     let fields = json!({"name": name, "publication": publication, "slot": slot.slot, "origin": slot.slot, "enabled": false});
     let settings =
-        CONFLICT_SETTINGS.map(|setting| statements::set_of_database(&slot.database, setting, "error"));
+        CONFLICT_SETTINGS.map(|(setting, value)| statements::set_of_database(&slot.database, setting, value));
     let (extension, origin) = (extension::creation(session).await?, literal(&slot.slot));
     let all = format!(
         "{extension}; {}; INSERT INTO pg_shseclabel VALUES (0, 0, {LABEL}, {}); \
@@ -116,7 +118,7 @@ pub(crate) async fn remove(session: &Session, name: &str) -> Result<()> {
     while session.execute(WORKER, &[]).await.with_context(context)? > 0 && wait.again().await {}
     let row = session.query_one("SELECT current_database()::text", &[]).await;
     let database = ident(row.with_context(|| "could not read the name of the database")?.get(0));
-    let settings = CONFLICT_SETTINGS.map(|setting| format!("ALTER DATABASE {database} RESET {setting}"));
+    let settings = CONFLICT_SETTINGS.map(|(setting, _)| format!("ALTER DATABASE {database} RESET {setting}"));
     let statements = format!(
         "{}; DELETE FROM pg_shseclabel WHERE classoid = 0 AND provider = {LABEL}; \
          SELECT pg_replication_origin_drop({ORIGIN}); \
