@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_system::processes;
+
 /// Format of a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -40,10 +42,29 @@ pub fn current(data_dir: &Path) -> Result<Vec<(PathBuf, Format)>, String> {
     if output.is_file() {
         return Ok(vec![(output, Format::Text)]);
     }
+    let files = pid.parse().map(open_in_collector).unwrap_or_default();
+    if !files.is_empty() {
+        return Ok(files);
+    }
     Err(format!(
         "the server log is not written to a file ({}); see the journal of its service",
         output.display()
     ))
+}
+
+/// PostgreSQL 9.6 has no `current_logfiles`.
+fn open_in_collector(postmaster: i32) -> Vec<(PathBuf, Format)> {
+    let children = processes::children(postmaster).unwrap_or_default();
+    let collectors = children.iter().filter(|child| child.title().ends_with(": logger process"));
+    let descriptors =
+        collectors.filter_map(|child| std::fs::read_dir(format!("/proc/{}/fd", child.pid)).ok());
+    // It keeps the output with which the server was started.
+    let own =
+        descriptors.flatten().flatten().filter(|entry| entry.file_name() != "1" && entry.file_name() != "2");
+    let files = own.filter_map(|entry| std::fs::read_link(entry.path()).ok()).filter(|path| path.is_file());
+    let format =
+        |path: &Path| if path.extension() == Some("csv".as_ref()) { Format::Csv } else { Format::Text };
+    files.map(|path| (path.clone(), format(&path))).collect()
 }
 
 #[cfg(test)]
