@@ -30,6 +30,7 @@ pub(super) fn blockers(
     let is_replicated = |database: &&DatabaseFacts| {
         topology.cluster.databases.iter().any(|known| known.database == database.name)
     };
+    let uses_pglogical = topology.old.what.pglogical;
     let databases = || source.databases.iter().filter(is_replicated);
     let counted = |number: fn(&DatabaseFacts) -> u64, singular, plural| -> Vec<String> {
         let affected = databases().filter(|database| number(database) > 0);
@@ -53,9 +54,11 @@ pub(super) fn blockers(
     let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
     let message = "some databases are not replicated";
     let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
-        error
-            .with_detail("Their data will be missing on the other cluster.")
-            .with_hint("Run \"pgleap database replicate\" for each. It has to allow connections.")
+        error.with_detail("Their data will be missing on the other cluster.").with_hint(if uses_pglogical {
+            "Drop them, or move them yourself with pg_dump."
+        } else {
+            "Run \"pgleap database replicate\" for each. It has to allow connections."
+        })
     });
 
     let large = counted(|database| database.large_objects, "large object", "large objects");
@@ -106,7 +109,6 @@ pub(super) fn blockers(
     });
 
     // Nothing is handed over to or from a remote node, or version 9.6.
-    let uses_pglogical = topology.old.what.pglogical;
     let stays = uses_pglogical || topology.cluster.has_remote();
     let place = if uses_pglogical { "PostgreSQL 9.6" } else { "a remote node" };
     let staying = source.neighbors.clone().filter(|_| stays).unwrap_or_default();

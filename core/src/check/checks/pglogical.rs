@@ -33,7 +33,11 @@ const WARNINGS: [(&str, &str); 2] = [
     ),
 ];
 
-const NOTES: [(&str, &str); 5] = [
+const NOTES: [(&str, &str); 6] = [
+    (
+        "an UPDATE of a row whose key is stored out of line stops replication permanently, because 9.6 does not decode that key",
+        "This needs a row of over 2 kB in which the key is among the longest values. Do not update such rows on 9.6.",
+    ),
     (
         "a conflict stops replication, and only a validation finds transactions that were skipped by moving a slot or an origin",
         "Do not write on the subscriber, and do not advance pgleap's slots.",

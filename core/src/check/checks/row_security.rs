@@ -3,12 +3,12 @@
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::ident;
 
-use super::{Check, Method, Problem, Verdict, View, databases, few, in_databases};
+use super::{Check, Method, Need, Problem, Verdict, View, databases, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "row-security",
     methods: Method::ALL,
-    needs: &[],
+    needs: &[Need::NativeReplication],
     verifies: "No table forces row-level security on its owner, if the new version is 16 or later. It also names the tables whose resynchronization needs BYPASSRLS.",
     why: "Since PostgreSQL 16, a subscription writes to a table as its owner, and fails permanently if FORCE ROW LEVEL SECURITY applies to that owner. A resynchronization reads as the replication login.",
     hint: "Until the upgrade is finished, use NO FORCE ROW LEVEL SECURITY, or give the owner BYPASSRLS.",
