@@ -65,6 +65,14 @@ async fn from_9_6_is_finished_after_a_failover() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn from_9_6_on_one_server() -> Result<()> {
+    if !Binaries::find()?.has_pglogical(&["9.6", "18"]) {
+        return Ok(());
+    }
+    crate::one_server::upgrade("9.6").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn from_9_6_is_cancelled() -> Result<()> {
     crate::pglogical::run_cancelled_operation("18").await
 }

@@ -9,12 +9,19 @@ use pgleap_tests::schema;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn is_set_up_upgraded_and_removed() -> Result<()> {
+    upgrade("15").await
+}
+
+pub async fn upgrade(version: &str) -> Result<()> {
     let (mut base, new_port) = (Base::new()?, Port::reserve()?);
     base.install(&["pgleap", "pgleap-agent"])?;
     let cluster = Cluster::make(
         &base,
         ClusterOptions {
+            version: version.into(),
             nodes: vec!["o1".into()],
+            // The fewest that `check` accepts.
+            settings: vec![("max_wal_senders".into(), "4".into())],
             tablespaces: vec!["fast".into()],
             ..ClusterOptions::default()
         },
@@ -23,11 +30,13 @@ async fn is_set_up_upgraded_and_removed() -> Result<()> {
     let old = cluster.primary();
     base.user.write(
         &old.data_dir.join("pg_hba.conf"),
-        "local all all trust\nhost all,replication all 127.0.0.1/32 scram-sha-256\n",
+        "local all all trust\nhost all,replication all 127.0.0.1/32 md5\n",
         0o600,
     )?;
     old.execute("postgres", "SELECT pg_reload_conf()").await?;
     schema::make(old, Some("fast"), 100).await?;
+    old.execute("postgres", "ALTER DATABASE template1 SET default_transaction_isolation = serializable")
+        .await?;
     let pgleap = async |line: &str| base.run(base.join("bin/pgleap"), &Vec::from_iter(line.split(' '))).await;
     let setup = format!(
         "local setup --to 18 --port {} --new-port {} --bin-dir {}",

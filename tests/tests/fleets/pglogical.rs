@@ -9,7 +9,8 @@
 //! - the commands in the evidence resolve a local write;
 //! - a hash index works after the upgrade;
 //! - `check` refuses tables that pglogical cannot replicate;
-//! - a conflict stops replication, and `status` reports it;
+//! - a duplicate or missing row stops replication, and `status` reports it, also from the logging collector of 9.6;
+//! - a bulk insert does not flood the log;
 //! - Patroni keeps the slots, and a lost idle slot is replaced;
 //! - a failover stops the operation, which can then be finished;
 //! - `finish` and `cancel` leave nothing of pglogical or pgleap.
@@ -33,14 +34,18 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for what the agents do periodically.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// With these settings, a timestamp is printed with `IST`, which is read as the time of Israel.
+/// With these settings, a timestamp is printed with `IST`, which is read as the time of Israel. A standby refuses
+/// serializable transactions.
 const TABLES: &str = "
+    ALTER DATABASE template1 SET default_transaction_isolation = serializable;
     ALTER DATABASE shop SET DateStyle = 'SQL, DMY';
     ALTER DATABASE shop SET TimeZone = 'Asia/Kolkata';
     SET ROLE app;
     CREATE TABLE shop.samples (id serial PRIMARY KEY, sum float8, third real, nan float8, day date, at timestamptz,
         large text, version int DEFAULT 1);
     ALTER TABLE shop.samples ALTER large SET STORAGE EXTERNAL;
+    ALTER TABLE shop.samples ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+    CREATE POLICY own ON shop.samples USING (current_setting('application_name') ~ '^pgleap-tests');
     CREATE TABLE shop.hashed (id int PRIMARY KEY, label text);
     INSERT INTO shop.hashed SELECT n, 'label ' || n FROM generate_series(1, 100) n;
     CREATE INDEX hashed_label ON shop.hashed USING hash (label);";
@@ -51,7 +56,8 @@ const SAMPLE: &str = "
         SELECT 0.1::float8 + 0.2::float8, 1 / 3.0, 'NaN', '2025-02-01', '2025-02-01 12:00Z',
             string_agg(md5(random()::text), '')
         FROM generate_series(1, 1000);
-    UPDATE shop.samples SET version = version + 1;";
+    UPDATE shop.samples SET version = version + 1;
+    INSERT INTO shop.samples (day) SELECT NULL FROM generate_series(1, 20);";
 
 const UNFIT_TABLES: &str = "
     CREATE TABLE shop.keyless (id int);
@@ -91,7 +97,8 @@ pub async fn run_cancelled_operation(new: &str) -> Result<()> {
 }
 
 pub async fn run_under_patroni(new: &str) -> Result<()> {
-    let options = patroni_fleets::options(2, PatroniOptions::steady());
+    let mut options = patroni_fleets::options(2, PatroniOptions::steady());
+    options.fleet.old.settings.push(("logging_collector".into(), "on".into()));
     let Some(mut scenario) = begin(options, new).await? else { return Ok(()) };
     let result = restart_and_lose_a_slot(&mut scenario).await;
     conclude(scenario, result).await
@@ -141,6 +148,11 @@ async fn restart_and_lose_a_slot(scenario: &mut Scenario) -> Result<()> {
     can_switch_over(scenario, Side::Old).await?;
     scenario.switch().await?;
 
+    switching::repair(&old, DATABASE, "INSERT INTO shop.samples (id) VALUES (-1)").await?;
+    stops_replication(scenario, Side::New, "INSERT INTO shop.samples (id) VALUES (-1)").await?;
+    switching::repair(&old, DATABASE, "DELETE FROM shop.samples WHERE id = -1").await?;
+    scenario.drain(Side::New).await?;
+
     let slot = "FROM pg_replication_slots WHERE database = 'shop' AND confirmed_flush_lsn IS NOT NULL";
     // The agent may be reading it.
     let drop = format!("SELECT count(pg_drop_replication_slot(slot_name)) {slot} HAVING count(*) = 1");
@@ -169,7 +181,7 @@ async fn begin(mut options: Options, new: &str) -> Result<Option<Scenario>> {
 
 /// Adds the status and the last errors of the servers and agents to a failure.
 async fn conclude(mut scenario: Scenario, result: Result<()>) -> Result<()> {
-    let result = result.and_then(|()| no_statement_was_unknown(&scenario));
+    let result = result.and_then(|()| logs_are_clean(&scenario));
     if result.is_ok() {
         scenario.fleet.passed();
         return Ok(());
@@ -187,7 +199,7 @@ async fn conclude(mut scenario: Scenario, result: Result<()>) -> Result<()> {
 }
 
 /// A background task has to fail for a while before the status shows it.
-fn no_statement_was_unknown(scenario: &Scenario) -> Result<()> {
+fn logs_are_clean(scenario: &Scenario) -> Result<()> {
     for entry in std::fs::read_dir(scenario.fleet.base.join("log"))? {
         let text = String::from_utf8_lossy(&std::fs::read(entry?.path()).unwrap_or_default()).into_owned();
         let is_unknown = |line: &&str| {
@@ -195,7 +207,7 @@ fn no_statement_was_unknown(scenario: &Scenario) -> Result<()> {
                 .iter()
                 .any(|words| line.contains(" pgleap@") && line.contains(words))
         };
-        let unknown = text.lines().find(is_unknown);
+        let unknown = text.lines().find(|line| is_unknown(line) || line.contains("WARNING:  snapshot"));
         ensure!(unknown.is_none(), "{unknown:?}");
     }
     Ok(())
@@ -270,14 +282,7 @@ async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
     prepare_for_switchover(scenario).await?;
     scenario.drain(Side::Old).await?;
     switching::repair(&new, DATABASE, "DELETE FROM shop.orders WHERE id = 1").await?;
-    old.execute(DATABASE, "UPDATE shop.orders SET price = 4711 WHERE id = 1").await?;
-    let later_row = old.insert_mark(DATABASE).await?;
-    let is_reported = |status: &OperationStatus| {
-        status.needs_attention
-            && status.problems.iter().any(|one| one.kind == "apply-failing" && one.database == DATABASE)
-    };
-    scenario.fleet.wait_for("the conflict to be reported", AGENT_TIMEOUT, is_reported).await?;
-    ensure!(new.value(DATABASE, &later_row).await?.is_none(), "replication has continued after the conflict");
+    stops_replication(scenario, Side::Old, "UPDATE shop.orders SET price = 4711 WHERE id = 1").await?;
 
     scenario.cancel().await?;
     let records = scenario.stop_load().await?;
@@ -285,6 +290,20 @@ async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
     scenario.prove_on(&[&old], &records).await?;
     has_no_leftovers(scenario, &old).await?;
     scenario.as_found(&before).await
+}
+
+async fn stops_replication(scenario: &Scenario, writer: Side, conflicting: &str) -> Result<()> {
+    scenario.leader(writer).execute(DATABASE, conflicting).await?;
+    let later_row = scenario.leader(writer).insert_mark(DATABASE).await?;
+    let is_reported = |status: &OperationStatus| {
+        let mut failing = status.problems.iter().filter(|one| one.kind == "apply-failing");
+        status.needs_attention
+            && failing.any(|one| one.database == DATABASE && one.cure.contains("duplicate"))
+    };
+    scenario.fleet.wait_for("the conflict to be reported", AGENT_TIMEOUT, is_reported).await?;
+    let applied = scenario.leader(writer.other()).value(DATABASE, &later_row).await?;
+    ensure!(applied.is_none(), "replication has continued after the conflict");
+    Ok(())
 }
 
 async fn errors_of_check(scenario: &Scenario) -> Result<String> {
