@@ -19,8 +19,13 @@ pub async fn correct(node: &Node) -> Result<Option<String>> {
         return Ok(None);
     }
     let configured = settings::configured(node, SETTING).await?;
-    let resolved = resolve(&node.address).await;
-    let Some(new) = corrected(&configured, &resolved, &own_addresses()) else { return Ok(None) };
+    let mut entries = Vec::new();
+    for entry in configured.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        entries.push((entry, resolve(entry).await));
+    }
+    let Some(new) = corrected(&entries, &resolve(&node.address).await, &own_addresses()) else {
+        return Ok(None);
+    };
     auto_conf::edit(Path::new(&node.data_dir), &[(SETTING, Some(&new))])
         .with_context(|| format!("could not set {SETTING}"))?;
     Ok(Some(format!("changed {SETTING} from {configured} to {new} because it named another host")))
@@ -34,15 +39,13 @@ async fn resolve(name: &str) -> Vec<IpAddr> {
 
 /// The list with the node's own addresses in place of other hosts'. `None`: it can stay. If the node's name
 /// resolves elsewhere, as behind a proxy, or only to loopback, as in many `/etc/hosts` files, it becomes `*`.
-fn corrected(configured: &str, node: &[IpAddr], own: &[IpAddr]) -> Option<String> {
-    let entries: Vec<&str> = configured.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
-    // Names resolve here as they should, or are rare.
-    let is_foreign = |entry: &&str| {
-        entry.parse::<IpAddr>().is_ok_and(|address| {
-            !address.is_unspecified() && !address.is_loopback() && !own.contains(&address)
-        })
-    };
-    if entries.iter().all(|entry| !is_foreign(entry)) {
+fn corrected(entries: &[(&str, Vec<IpAddr>)], node: &[IpAddr], own: &[IpAddr]) -> Option<String> {
+    let can_bind =
+        |address: &IpAddr| address.is_unspecified() || address.is_loopback() || own.contains(address);
+    let usable =
+        entries.iter().filter(|(_, addresses)| addresses.is_empty() || addresses.iter().any(can_bind));
+    let mut kept = Vec::from_iter(usable.map(|(entry, _)| *entry));
+    if kept.len() == entries.len() {
         return None;
     }
     let reached = node.iter().filter(|address| own.contains(address) && !address.is_loopback());
@@ -50,7 +53,6 @@ fn corrected(configured: &str, node: &[IpAddr], own: &[IpAddr]) -> Option<String
     if reached.is_empty() {
         return Some("*".to_owned());
     }
-    let mut kept: Vec<&str> = entries.into_iter().filter(|entry| !is_foreign(entry)).collect();
     for address in &reached {
         if !kept.contains(&address.as_str()) {
             kept.push(address);
@@ -71,7 +73,15 @@ mod tests {
 
     fn named(configured: &str, node: &[&str]) -> Option<String> {
         let node: Vec<IpAddr> = node.iter().map(|address| ip(address)).collect();
-        corrected(configured, &node, &OWN.map(ip))
+        let resolve = |entry| match entry {
+            "localhost" => vec![ip("127.0.0.1")],
+            "db1" => vec![ip("10.0.0.1")],
+            "db3" => vec![ip("10.0.0.3"), ip("192.0.2.9")],
+            _ => Vec::from_iter(str::parse(entry).ok()),
+        };
+        let entries =
+            Vec::from_iter(configured.split(',').map(|entry| (entry.trim(), resolve(entry.trim()))));
+        corrected(&entries, &node, &OWN.map(ip))
     }
 
     fn on_db3(configured: &str) -> Option<String> {
@@ -81,6 +91,7 @@ mod tests {
     #[test]
     fn address_of_other_host_is_replaced() {
         assert_eq!(on_db3("10.0.0.1").as_deref(), Some("10.0.0.3"));
+        assert_eq!(on_db3("localhost,db1").as_deref(), Some("localhost,10.0.0.3"));
         assert_eq!(on_db3("localhost, 10.0.0.1,fd00::1").as_deref(), Some("localhost,10.0.0.3"));
         assert_eq!(named("10.0.0.1", &["fd00::3", "10.0.0.3"]).as_deref(), Some("fd00::3,10.0.0.3"));
     }
@@ -94,7 +105,7 @@ mod tests {
 
     #[test]
     fn addresses_of_every_host_stay() {
-        for configured in ["*", "0.0.0.0", "::", "localhost", "127.0.0.1", "", "10.0.0.3", "db.example.com"] {
+        for configured in ["*", "0.0.0.0", "::", "localhost", "127.0.0.1", "", "10.0.0.3", "db3", "unknown"] {
             assert_eq!(on_db3(configured), None, "{configured}");
         }
     }
