@@ -108,6 +108,8 @@ const ROW_SECURITY: &str = "SELECT format('%s.%I', relnamespace::regnamespace, r
     WHERE relkind = 'r' AND relpersistence = 'p' AND relrowsecurity ORDER BY 1";
 const ROW_SECURITY_LOGINS: &str =
     "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolreplication AND NOT (rolsuper OR rolbypassrls)";
+const REFUSED_LOGINS: &str = "SELECT rolname::text FROM pg_catalog.pg_roles \
+    WHERE rolreplication AND NOT has_database_privilege(oid, current_database(), 'CONNECT')";
 
 /// Adds what `check` needs to know before an operation.
 async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
@@ -125,6 +127,8 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
             session.query(ROW_SECURITY_LOGINS, &[]).await.with_context(|| "could not list the roles")?;
         facts.row_security_logins = logins.iter().map(|row| row.get(0)).collect();
     }
+    let logins = session.query(REFUSED_LOGINS, &[]).await.with_context(|| "could not list the roles")?;
+    facts.refused_logins = logins.iter().map(|row| row.get(0)).collect();
     facts.unqualified_functions = names(session, UNQUALIFIED_FUNCTIONS).await?;
     facts.generated_identity = names(session, GENERATED_IDENTITY).await?;
     facts.refused_columns = names(session, REFUSED_COLUMNS).await?;

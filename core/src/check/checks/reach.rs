@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use pgleap_common::quote::ident;
 use pgleap_proto::agent::ReachFacts;
 
-use super::{Check, Method, Need, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View, databases};
 
 pub(super) const CHECK: Check = Check {
     name: "reach",
@@ -21,6 +21,7 @@ pub(super) const CHECK: Check = Check {
 fn run(view: &View<'_>) -> Verdict {
     let missing = missing_roles(view);
     let mut problems: Vec<Problem> = missing.iter().map(|role| missing_role(view, role)).collect();
+    problems.extend(refused_logins(view));
     let mut has_facts = false;
     let leader = view.new.first().map(|node| (node.spec.address.as_str(), u32::from(node.spec.port)));
     for node in &view.new {
@@ -78,6 +79,22 @@ fn missing_role(view: &View<'_>, role: &str) -> Problem {
     } else {
         Problem::warning(subject, message, hint)
     }
+}
+
+/// The agents connect only to database `postgres`. The new cluster inherits the privileges. A remote node's fence revokes them.
+fn refused_logins(view: &View<'_>) -> Vec<Problem> {
+    let logins = [&view.cluster.old.replication.user, &view.cluster.new.replication.user];
+    let mut problems = Vec::new();
+    for database in databases(view).into_iter().flatten().filter(|_| !view.cluster.old.is_remote()) {
+        problems.extend(database.refused_logins.iter().filter(|role| logins.contains(role)).map(|role| {
+            Problem::error(
+                format!("database \"{}\"", database.name),
+                format!("replication role \"{role}\" lacks the privilege CONNECT"),
+                format!("Run: GRANT CONNECT ON DATABASE {} TO {};", ident(&database.name), ident(role)),
+            )
+        }));
+    }
+    problems
 }
 
 fn to_remote_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
@@ -160,6 +177,15 @@ mod tests {
             case.seed(node).reach[0].replication_error = "no pg_hba.conf entry".into();
         }
         case.expect("reach", Error, "CREATE ROLE \"replicator\"");
+    }
+
+    #[test]
+    fn replication_role_needs_connect_on_each_database() {
+        let mut case = healthy();
+        case.database("app").refused_logins.push("backup".into());
+        case.expect_none("reach");
+        case.database("app").refused_logins.push("replicator".into());
+        case.expect("reach", Error, "GRANT CONNECT ON DATABASE \"app\" TO \"replicator\"");
     }
 
     #[test]
