@@ -45,7 +45,9 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
             } else {
                 text
             };
-            (text, manual_tasks(operation, topology.as_ref()))
+            let mut tasks = manual_tasks(operation, topology.as_ref());
+            tasks.extend(operation.plan.uses_pglogical().then(|| PASSWORDS_AFTER_9_6.to_owned()));
+            (text, tasks)
         }
         (Status::Finished, Side::Old) => {
             let text = format!(
@@ -57,6 +59,9 @@ pub(super) fn over(operation: &Operation) -> (String, Vec<String>) {
         _ => (String::new(), Vec::new()),
     }
 }
+
+const PASSWORDS_AFTER_9_6: &str = "passwords: set password_encryption = scram-sha-256, and change the replication \
+    role's password, which backups of the old cluster may contain";
 
 /// The manual tasks if the new cluster stays.
 fn manual_tasks(operation: &Operation, topology: Option<&TrafficTopology>) -> Vec<String> {

@@ -14,7 +14,15 @@ pub(super) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let subject = view.leader_server().map(|_| format!("cluster {}", view.cluster.name))?;
-    let mut notes = vec![
+    if view.cluster.uses_pglogical() {
+        // Such an operation allows no new databases or types.
+        return Some(vec![Problem::warning(
+            &subject,
+            "pg_dump of a whole database will fail for roles other than superusers, and dumps will contain pglogical and pgleap's objects",
+            "Dump as a superuser, or select the schemas with --schema. Restore without those objects with \"pg_restore -l DUMP | grep -v -e pgleap_ -e pglogical > list\" and \"pg_restore -L list\".",
+        )]);
+    }
+    Some(vec![
         Problem::note(
             &subject,
             "dumps will contain pgleap's objects, which only a superuser can restore",
@@ -30,10 +38,5 @@ fn run(view: &View<'_>) -> Verdict {
             "types that are created during the operation, also in a new database, get other OIDs on the subscriber",
             "\"pgleap diff\" lists them. Restart the clients that cache such OIDs at the switchover.",
         ),
-    ];
-    if view.cluster.uses_pglogical() {
-        // Such an operation allows no new databases or types.
-        notes.truncate(1);
-    }
-    Some(notes)
+    ])
 }
