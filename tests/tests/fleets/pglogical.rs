@@ -10,7 +10,7 @@
 //! - a hash index works after the upgrade;
 //! - `check` refuses tables that pglogical cannot replicate;
 //! - a duplicate or missing row stops replication, and `status` reports it, also from the logging collector of 9.6;
-//! - a bulk insert does not flood the log;
+//! - neither bulk inserts nor the reading of slots flood the log;
 //! - Patroni keeps the slots, and a lost idle slot is replaced;
 //! - a failover stops the operation, which can then be finished;
 //! - `finish` and `cancel` leave nothing of pglogical or pgleap.
@@ -50,21 +50,25 @@ const TABLES: &str = "
     INSERT INTO shop.hashed SELECT n, 'label ' || n FROM generate_series(1, 100) n;
     CREATE INDEX hashed_label ON shop.hashed USING hash (label);";
 
-/// The update leaves the TOASTed values unchanged, so they are not sent again.
+/// The update leaves the TOASTed values unchanged, so they are not sent again. pglogical would not find the last
+/// row if it batched the inserts.
 const SAMPLE: &str = "
     INSERT INTO shop.samples (sum, third, nan, day, at, large)
         SELECT 0.1::float8 + 0.2::float8, 1 / 3.0, 'NaN', '2025-02-01', '2025-02-01 12:00Z',
             string_agg(md5(random()::text), '')
         FROM generate_series(1, 1000);
     UPDATE shop.samples SET version = version + 1;
-    INSERT INTO shop.samples (day) SELECT NULL FROM generate_series(1, 20);";
+    INSERT INTO shop.samples (day) SELECT NULL FROM generate_series(1, 20);
+    UPDATE shop.samples SET version = 0 WHERE id = currval('shop.samples_id_seq');";
 
 const UNFIT_TABLES: &str = "
+    REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
     CREATE TABLE shop.keyless (id int);
     ALTER TABLE shop.keyless REPLICA IDENTITY FULL;
     CREATE TABLE shop.postponed (id int PRIMARY KEY, code int UNIQUE DEFERRABLE);";
 
 const FIXES: &str = "
+    GRANT CONNECT ON DATABASE shop TO PUBLIC;
     ALTER TABLE shop.keyless ADD PRIMARY KEY (id), REPLICA IDENTITY DEFAULT;
     ALTER TABLE shop.postponed DROP CONSTRAINT postponed_code_key, ADD UNIQUE (code);";
 
@@ -207,7 +211,9 @@ fn logs_are_clean(scenario: &Scenario) -> Result<()> {
                 .iter()
                 .any(|words| line.contains(" pgleap@") && line.contains(words))
         };
-        let unknown = text.lines().find(|line| is_unknown(line) || line.contains("WARNING:  snapshot"));
+        let floods =
+            |line: &str| line.contains("WARNING:  snapshot") || line.contains("STATEMENT:  WITH others");
+        let unknown = text.lines().find(|line| is_unknown(line) || floods(line));
         ensure!(unknown.is_none(), "{unknown:?}");
     }
     Ok(())
@@ -254,6 +260,8 @@ async fn switch_and_finish(scenario: &mut Scenario) -> Result<()> {
     for side in [Side::Old, Side::New] {
         has_no_leftovers(scenario, scenario.leader(side)).await?;
     }
+    let status = scenario.fleet.pgleap(&["status", &scenario.fleet.name]).await?.text();
+    ensure!(status.contains("password_encryption"), "{status}");
     does_not_preload_pglogical(scenario).await?;
     scenario.nothing_is_left(Side::New).await?;
     scenario.is_clean_and_fenced(scenario.leader(Side::Old)).await
@@ -272,7 +280,9 @@ async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
     let (old, new) = (scenario.leader(Side::Old).clone(), scenario.leader(Side::New).clone());
     old.execute(DATABASE, UNFIT_TABLES).await?;
     let errors = errors_of_check(scenario).await?;
-    ensure!(errors.contains("shop.keyless") && errors.contains("postponed"), "check found: {errors}");
+    for expected in ["shop.keyless", "postponed", "GRANT CONNECT"] {
+        ensure!(errors.contains(expected), "check found: {errors}");
+    }
     old.execute(DATABASE, FIXES).await?;
     let errors = errors_of_check(scenario).await?;
     ensure!(errors.is_empty(), "after the fixes, check found: {errors}");
