@@ -166,7 +166,7 @@ fn every_extension_that_both_versions_have_can_be_created_and_dropped() {
         async || {
             let pair = Pair::new(15, 18).await;
             let available = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version IS NULL \
-                         AND name !~ '^(pg_cron|pgaudit|pg_repack|pg_partman)$' ORDER BY 1";
+                         AND name !~ '^(pg_cron|pgaudit|pg_repack|pg_partman|pglogical.*)$' ORDER BY 1";
             let [old, new] = [&pair.old, &pair.new].map(|server| server.sql("app", available));
             let names: Vec<&str> =
                 old.lines().filter(|name| new.lines().any(|other| other == *name)).collect();

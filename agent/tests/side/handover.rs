@@ -209,6 +209,7 @@ fn what_cannot_be_handed_over_needs_consent() {
         // The subscription that stayed writes to the fenced cluster.
         chain.write();
         old.until("app", "SELECT count(*) = 4 FROM feed");
+        chain.pair.until_slots_are_idle(Side::Old);
         let found = advance_idle(cluster, &old.node, Side::Old).await.unwrap().local_rows;
         assert_eq!(
             Vec::from_iter(found.iter().map(|one| (one.table.as_str(), one.rows))),

@@ -26,6 +26,7 @@ async fn pair() -> Pair {
 
 /// Returns the number of local writes.
 async fn advance(pair: &Pair, side: Side) -> u64 {
+    pair.until_slots_are_idle(side);
     let idle = advance_idle(&pair.cluster, &pair.server(side).node, side).await.unwrap();
     idle.local_rows.iter().map(|table| table.rows).sum()
 }

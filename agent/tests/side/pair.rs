@@ -512,6 +512,12 @@ impl Pair {
         println!("follow: {:?}", followed.timings);
         positions
     }
+
+    /// A switchover ends the former subscriber's workers only afterwards. Until then, their WAL senders hold the slots.
+    pub fn until_slots_are_idle(&self, side: Side) {
+        let senders = format!("SELECT FROM pg_stat_replication WHERE application_name ~ '^{TAG}'");
+        self.server(side).until("app", &format!("SELECT NOT EXISTS ({senders})"));
+    }
 }
 
 pub fn other(side: Side) -> Side {
