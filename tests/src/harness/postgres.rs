@@ -131,6 +131,11 @@ impl Server {
 
     /// As [`Server::start_with`], and with a library in `LD_PRELOAD`.
     pub async fn start_preloading(&self, base: &Base, options: &str, library: Option<&Path>) -> Result<()> {
+        // Their shared memory would prevent the start.
+        eventually("the children of a killed postmaster to exit", Duration::from_secs(30), || async {
+            Ok((self.is_running() || !has_processes(&self.data_dir)).then_some(()))
+        })
+        .await?;
         let log = base.join("log").join(format!("postgres-{}.log", self.name));
         // The server inherits its output descriptors from `pg_ctl`. They must be files: a pipe would stay
         // open as long as the server runs.
@@ -176,14 +181,12 @@ impl Server {
         postmaster(&self.data_dir).is_some()
     }
 
-    /// Sends SIGKILL to the postmaster, which looks like a machine failure. Then waits until the postmaster
-    /// and its children have exited, because until then their shared memory prevents a new server from
-    /// starting.
+    /// Sends SIGKILL to the postmaster, which looks like a machine failure. Its children exit soon after it.
     pub async fn kill(&self) -> Result<()> {
         let Some(pid) = postmaster(&self.data_dir) else { return Ok(()) };
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         eventually("the end of a killed postmaster", Duration::from_secs(30), || async {
-            Ok((!session_lives(pid)).then_some(()))
+            Ok((!Path::new(&format!("/proc/{pid}")).exists()).then_some(()))
         })
         .await
     }
@@ -201,17 +204,14 @@ impl Server {
     }
 }
 
-/// Whether any process of an operating system session is left. `pg_ctl` starts each postmaster as the leader
-/// of its own session.
-fn session_lives(leader: i32) -> bool {
-    let Ok(processes) = std::fs::read_dir("/proc") else { return false };
-    processes.flatten().any(|entry| {
-        let stat = std::fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
-        // proc(5): pid (comm) state ppid pgrp session. The name may contain blanks and parentheses.
-        let session = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(3));
-        // Before PostgreSQL 12, pg_ctl starts no session for the postmaster.
-        [session, entry.file_name().to_str()].contains(&Some(&leader.to_string()))
-    })
+/// Whether any process of a server is left. Each has a session of its own, but all work in the data directory.
+fn has_processes(data_dir: &Path) -> bool {
+    let (Ok(processes), Ok(data_dir)) = (std::fs::read_dir("/proc"), data_dir.canonicalize()) else {
+        return false;
+    };
+    processes
+        .flatten()
+        .any(|entry| std::fs::read_link(entry.path().join("cwd")).is_ok_and(|cwd| cwd == data_dir))
 }
 
 /// Connects to a server. The connection ends when the client is dropped.
