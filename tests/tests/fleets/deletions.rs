@@ -98,6 +98,8 @@ async fn what_a_failover_loses_is_saved() -> Result<()> {
     let s = &scenario;
     let (old, standby, new) =
         (s.leader(Side::Old), &s.fleet.old.nodes[1].clone(), &s.leader(Side::New).clone());
+    // Without an applied commit from before the fork, whole databases would be saved instead of rows.
+    s.drain(Side::Old).await?;
     disconnect(standby, old).await?;
     old.execute("shop", "INSERT INTO shop.empty VALUES (7); SELECT lo_from_bytea(7, 'a')").await?;
     old.execute("shop", "CREATE TABLE shop.注文 (id int PRIMARY KEY); INSERT INTO shop.注文 VALUES (8)")
