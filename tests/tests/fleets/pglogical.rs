@@ -63,12 +63,14 @@ const SAMPLE: &str = "
 
 const UNFIT_TABLES: &str = "
     REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
+    ALTER ROLE replicator NOSUPERUSER;
     CREATE TABLE shop.keyless (id int);
     ALTER TABLE shop.keyless REPLICA IDENTITY FULL;
     CREATE TABLE shop.postponed (id int PRIMARY KEY, code int UNIQUE DEFERRABLE);";
 
 const FIXES: &str = "
     GRANT CONNECT ON DATABASE shop TO PUBLIC;
+    ALTER ROLE replicator SUPERUSER;
     ALTER TABLE shop.keyless ADD PRIMARY KEY (id), REPLICA IDENTITY DEFAULT;
     ALTER TABLE shop.postponed DROP CONSTRAINT postponed_code_key, ADD UNIQUE (code);";
 

@@ -7,7 +7,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "Every table has a primary key or another usable replica identity.",
-    why: "As soon as it is published, a table without a usable replica identity rejects UPDATE and DELETE in production.",
+    why: "As soon as it is published, a table without a usable replica identity rejects UPDATE and DELETE in production. pglogical would lose them instead.",
     hint: "Add a primary key, or set REPLICA IDENTITY USING INDEX or FULL. \"pgleap check CLUSTER --fix-sql\" prints the statements.",
     run,
 };
