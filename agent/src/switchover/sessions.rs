@@ -31,7 +31,8 @@ impl Database {
         let session = sql::connect(node, &facts.database).await?;
         // The server logs two lines whenever a slot is read, and would add the statement to each.
         let settings = "SET synchronous_commit = local; SET max_parallel_workers_per_gather = 0; \
-            SELECT set_config('log_min_error_statement', 'fatal', false) WHERE current_setting('is_superuser')::boolean";
+            SELECT set_config('log_min_error_statement', 'fatal', false) \
+            WHERE current_setting('is_superuser')::boolean";
         session.batch_execute(settings).await.with_context(|| "could not prepare a session")?;
         Ok(Database { facts: facts.clone(), session })
     }
