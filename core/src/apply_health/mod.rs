@@ -368,7 +368,8 @@ const CAUSES: [(&str, &str, Cause); 11] = [
     ("42P01", "\" does not exist at character", Cause::Schema { fix: FIX_PATH }),
 ];
 
-const FIX_CONFLICT: &str = "insert the missing row, or delete the duplicate one; pglogical has not applied the resolution that it names";
+const FIX_CONFLICT: &str = "repair the missing or duplicate row as in docs/runbook.md, \"Repair rows on the \
+     subscriber\", or it counts as a local write; pglogical has not applied the resolution that it names";
 const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY, which shows the owner all rows there; \
      before a switchover, run NO FORCE and FORCE in one transaction on the publisher";
 const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";
