@@ -18,7 +18,7 @@ use crate::authentication::Secret;
 use crate::dialect::Dialect;
 use crate::socket::{Endpoint, Socket, send};
 use crate::sql::Session;
-use crate::{Server, authentication, encoding, remote};
+use crate::{Server, authentication, encoding, orphans, remote};
 
 /// pgleap's own event triggers fire again after the login. Those of users are kept from firing by replica mode; see
 /// [`pgleap_common::statements::event_triggers`].
@@ -146,6 +146,8 @@ impl<'a> Connector<'a> {
         };
         prepared.map_err(|cause| self.error(&cause))?;
         session.use_database_encoding().await.map_err(|cause| self.error(&cause))?;
+        let label = Box::pin(orphans::label(&session, self.node.id())).await;
+        session.label = label.map_err(|error| error.with_code(Code::ConnectionFailed))?;
         Ok(session)
     }
 

@@ -18,6 +18,7 @@ pub mod large_objects;
 pub mod lease;
 pub mod libpq;
 pub mod neighbors;
+pub mod orphans;
 pub mod pglogical;
 pub mod pgoutput;
 pub mod ranges;

@@ -11,6 +11,7 @@ use crate::Server;
 use crate::dialect::{Dialect, Sql};
 use crate::encoding::Charset;
 use crate::encoding::stream::Converting;
+use crate::orphans::Label;
 use crate::socket::{self, Endpoint};
 pub use pgleap_common::quote::{ident, literal};
 use pgleap_proto::Lsn;
@@ -48,6 +49,8 @@ pub struct Session {
     charset: Option<Charset>,
     /// Of a node.
     endpoint: Option<Endpoint>,
+    /// Of a step.
+    pub(crate) label: Option<Label>,
 }
 
 impl Session {
@@ -86,6 +89,7 @@ impl Session {
             encoding,
             charset: None,
             endpoint,
+            label: None,
         }
     }
 

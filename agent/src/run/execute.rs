@@ -112,7 +112,8 @@ fn panicked(cx: &Context, error: JoinError) -> Finished {
     )
 }
 
-/// Cancels a run so that the next one can start. When this returns, only the run's jobs are still active.
+/// Cancels a run so that the next one can start. When this returns, only the run's jobs and
+/// [orphans](pgleap_postgres::orphans) are still active.
 async fn cancel(run: Run) {
     run.report.log("pgleap", "interrupting the step in order to undo or restart it");
     interrupt(run).await;

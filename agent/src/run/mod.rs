@@ -18,6 +18,7 @@ use pgleap_common::failpoint;
 use pgleap_common::service;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::state::journal::{Accepted, Journal, JournalError, Start, is_undo};
+use pgleap_postgres::orphans;
 use pgleap_proto::agent::{FencingToken, Finished, StepEvent, StepRequest, finished};
 use pgleap_proto::step::{Action, Rehearse, action};
 use pgleap_proto::traffic::WalGuard;
@@ -283,7 +284,8 @@ impl Runner {
         let (guard, ended) = oneshot::channel::<()>();
         let report = cx.report.clone();
         let earlier = registry.runs.remove(&key);
-        let performed = in_flight.clone().scope(execute::perform(earlier, step, cx.clone(), undo));
+        let performed = orphans::scope(&cx, execute::perform(earlier, step, cx.clone(), undo));
+        let performed = in_flight.clone().scope(performed);
         let (operation, step) = (key.0.as_str(), key.1.as_str());
         let span =
             tracing::info_span!("run", operation, step, cluster = service::cluster_of(operation), undo);
