@@ -56,13 +56,41 @@ struct Candidate {
     written: Lsn,
 }
 
+/// A slot's turn in a round.
+#[derive(Clone, Copy)]
+struct Turn {
+    at: Instant,
+    /// The position to which the slot may be moved.
+    safe: Lsn,
+    /// Much WAL has been applied since the previous turn.
+    is_busy: bool,
+    was_busy: bool,
+}
+
+impl Turn {
+    fn after(last: Option<Turn>, safe: Lsn) -> Turn {
+        Turn {
+            at: Instant::now(),
+            safe,
+            is_busy: last.is_some_and(|last| safe.0.abs_diff(last.safe.0) >= MIN_ADVANCE_BYTES),
+            was_busy: last.is_some_and(|last| last.is_busy),
+        }
+    }
+
+    /// An advance would read the start of a burst again, so that is left to the first successor. Later turns do not wait,
+    /// because there may never be one.
+    fn awaits_successor(self) -> bool {
+        self.is_busy && !self.was_busy
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Trail {
     last_check: Option<Instant>,
     of: Option<Attachment>,
     candidate: Option<Candidate>,
-    /// When each slot was last advanced, and to which position.
-    advanced: HashMap<String, (Instant, Lsn)>,
+    /// The last one of each slot.
+    turns: HashMap<String, Turn>,
     successors: HashMap<String, Successor>,
     /// The publisher's, once it is known.
     version: Option<PgVersion>,
@@ -113,16 +141,16 @@ impl Trail {
         };
         let mut outcome = Ok(());
         let mut slots =
-            Vec::from_iter(request.slots.iter().map(|slot| (self.advanced.get(&slot.slot).copied(), slot)));
-        slots.sort_by_key(|(last, _)| *last);
+            Vec::from_iter(request.slots.iter().map(|slot| (self.turns.get(&slot.slot).copied(), slot)));
+        slots.sort_by_key(|(last, _)| last.map(|turn| turn.at));
         for (rank, (last, slot)) in
             slots.into_iter().enumerate().take_while(|_| !pause_window::is_active(node))
         {
             let Some(&origin) = safe.origins.get(&slot.slot) else { continue };
-            let is_busy = last.is_some_and(|(_, lsn)| origin.0.abs_diff(lsn.0) >= MIN_ADVANCE_BYTES);
-            if rank < SLOTS_PER_ROUND || is_busy || last.is_none() {
-                self.advanced.insert(slot.slot.clone(), (Instant::now(), origin));
-                outcome = outcome.and(self.move_slot(request, slot, origin, is_busy).await);
+            let turn = Turn::after(last, origin);
+            if rank < SLOTS_PER_ROUND || turn.is_busy || last.is_none() {
+                self.turns.insert(slot.slot.clone(), turn);
+                outcome = outcome.and(self.move_slot(request, slot, turn).await);
             }
         }
         self.last_check = Some(Instant::now());
@@ -133,21 +161,14 @@ impl Trail {
         self.successors.clear();
     }
 
-    /// Moves a trailing slot, at most to a `safe` position.
-    async fn move_slot(
-        &mut self,
-        request: &Subscribe,
-        slot: &DatabaseSlot,
-        safe: Lsn,
-        is_busy: bool,
-    ) -> Result<()> {
+    async fn move_slot(&mut self, request: &Subscribe, slot: &DatabaseSlot, turn: Turn) -> Result<()> {
         let version = match self.version {
             Some(version) => version,
             None => *self.version.insert(Publisher::of(request, slot)?.version().await?),
         };
         // Otherwise there are no trailing slots.
         if !version.has(Feature::SlotCopies)
-            || self.successors.get(&slot.slot).is_some_and(|next| next.confirmed > safe)
+            || self.successors.get(&slot.slot).is_some_and(|next| next.confirmed > turn.safe)
         {
             return Ok(());
         }
@@ -155,12 +176,30 @@ impl Trail {
             // A check must not find the slot missing.
             let _held = fence::hold_skip_check(required(&request.node, "node")?).await;
             next.replace().await?;
-        } else {
-            Publisher::of(request, slot)?.advance_trailing(safe).await?;
+        } else if !turn.awaits_successor() {
+            Publisher::of(request, slot)?.advance_trailing(turn.safe).await?;
         }
-        if is_busy && let Some(next) = Successor::create(request, slot).await? {
+        if turn.is_busy
+            && let Some(next) = Successor::create(request, slot).await?
+        {
             self.successors.insert(slot.slot.clone(), next);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_turn_of_a_burst_awaits_a_successor() {
+        let mut last = None;
+        let waits = [100, 101, 200, 300, 400, 401, 500].map(|megabytes: u64| {
+            let turn = Turn::after(last, Lsn(megabytes << 20));
+            last = Some(turn);
+            turn.awaits_successor()
+        });
+        assert_eq!(waits, [false, false, true, false, false, false, true]);
     }
 }
