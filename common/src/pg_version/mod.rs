@@ -160,6 +160,7 @@ features! {
         ArchiveLibrary: "`archive_library`.",
         BackupStart: "`pg_backup_start` replaces `pg_start_backup`.",
         DatabaseCollations: "A database has a locale provider and a collation version.",
+        EscapedChars: "The type `\"char\"` reads and writes a byte above 127 as an octal escape.",
         ParameterPrivileges: "`GRANT … ON PARAMETER`.",
         RestrictedPublicSchema: "Only the database owner can create objects in the schema `public`.",
         SubscriptionStatistics: "`pg_stat_subscription_stats`.",

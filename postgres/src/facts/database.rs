@@ -245,14 +245,9 @@ ORDER BY 1";
 /// version-specific checks before 17). These are types that keep objects as their OIDs, which change, rows of
 /// catalogs, whose columns differ, and types that were removed or changed their format. Domains, arrays,
 /// rows and ranges of these types count, too.
-const REFUSED_COLUMNS: &str = "\
-WITH RECURSIVE holds (part, whole) AS @materialized() (
-  SELECT typbasetype, oid FROM pg_catalog.pg_type WHERE typtype = 'd'
-  UNION ALL SELECT typelem, oid FROM pg_catalog.pg_type WHERE typtype = 'b' AND typelem <> 0
-  UNION ALL SELECT rngsubtype, rngtypid FROM pg_catalog.pg_range
-  UNION ALL SELECT a.atttypid, c.reltype FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-    WHERE c.reltype <> 0 AND c.oid >= 16384),
+const REFUSED_COLUMNS: &str = concat!(
+    refusals::with_type_parts!(),
+    ",
 refused AS (
   SELECT t.oid FROM pg_catalog.pg_type t JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
   WHERE n.nspname = 'pg_catalog' AND (t.typname IN
@@ -269,7 +264,8 @@ FROM refused r JOIN pg_catalog.pg_attribute a ON a.atttypid = r.oid AND NOT a.at
 JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relkind IN ('r', 'm', 'i') AND n.nspname NOT IN ('pg_catalog', 'information_schema')
   AND n.nspname !~ '^pg_(toast_)?temp_'
-ORDER BY 1";
+ORDER BY 1"
+);
 
 /// Columns with attribute options that only newer minor versions know (pg_attver). On an older minor version
 /// they stop the schema restore of pg_upgrade, and `pg_upgrade --check` does not find them. System schemas

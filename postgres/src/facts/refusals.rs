@@ -8,6 +8,21 @@ use pgleap_system::error::Result;
 use super::database::names;
 use crate::sql::Session;
 
+/// Starts a query with `holds`, which pairs each type with the domains, arrays, ranges and rows that contain it.
+macro_rules! with_type_parts {
+    () => {
+        "\
+WITH RECURSIVE holds (part, whole) AS @materialized() (
+  SELECT typbasetype, oid FROM pg_catalog.pg_type WHERE typtype = 'd'
+  UNION ALL SELECT typelem, oid FROM pg_catalog.pg_type WHERE typtype = 'b' AND typelem <> 0
+  UNION ALL SELECT rngsubtype, rngtypid FROM pg_catalog.pg_range
+  UNION ALL SELECT a.atttypid, c.reltype FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
+    WHERE c.reltype <> 0 AND c.oid >= 16384)"
+    };
+}
+pub(super) use with_type_parts;
+
 struct Query {
     name: &'static str,
     /// The query applies only to servers older than this major version.
@@ -16,7 +31,7 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 14] = [
+const QUERIES: [Query; 15] = [
     Query { name: "owner-privileges", below: u32::MAX, sql: crate::hazards::OWNERS_WITHOUT_PRIVILEGES },
     Query {
         name: "hash-indexes",
@@ -30,6 +45,16 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
     JOIN pg_type t ON t.oid = atttypid
               JOIN pg_class c ON c.oid = attrelid WHERE typname IN ('cube', '_cube', 'earth') AND relkind = 'r' \
               ORDER BY 1" },
+    Query {
+        name: "char-columns",
+        below: 15,
+        sql: concat!(with_type_parts!(), r#",
+            chars AS (SELECT '"char"'::regtype::oid UNION SELECT whole FROM chars JOIN holds ON part = oid)
+            SELECT format('%I.%I.%I', nspname, relname, attname) FROM chars
+              JOIN pg_attribute ON atttypid = chars.oid AND NOT attisdropped
+              JOIN pg_class c ON c.oid = attrelid JOIN pg_namespace n ON n.oid = relnamespace
+            WHERE relkind = 'r' AND nspname !~ '^(pg_|pgleap_|pglogical$|information_schema$)' ORDER BY 1"#),
+    },
     Query {
         name: "gin-indexes",
         below: 19,

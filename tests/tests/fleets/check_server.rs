@@ -104,9 +104,9 @@ async fn checks_old_version(version: &str) -> Result<()> {
     };
     let cluster = Cluster::make(&base, options).await?;
     let (primary, port) = (cluster.primary(), cluster.primary().port);
-    primary
-        .execute("postgres", "CREATE SCHEMA hidden; CREATE TABLE hidden.keyless (id serial, v json)")
-        .await?;
+    let schema = r#"CREATE SCHEMA hidden; CREATE DOMAIN hidden.kinds AS "char"[];
+        CREATE TABLE hidden.keyless (id serial, v json, kinds hidden.kinds)"#;
+    primary.execute("postgres", schema).await?;
     for (uri, expected) in [
         (
             format!("postgresql://postgres@:{port}/postgres?host={}", primary.socket_dir.display()),
@@ -119,6 +119,7 @@ async fn checks_old_version(version: &str) -> Result<()> {
         let text = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(output.status.code() == Some(3), "{uri}: {text}");
         ensure!(text.contains(expected) && text.contains("hidden.keyless"), "{uri}: {text}");
+        ensure!(text.contains("hidden.keyless.kinds"), "{uri}: {text}");
         ensure!(text.contains("shared_preload_libraries") || version != "9.6", "{uri}: {text}");
         ensure!(!text.contains("could not run query") && !text.contains("does not exist"), "{uri}: {text}");
     }

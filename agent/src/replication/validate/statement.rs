@@ -107,7 +107,7 @@ impl Column {
                 "CASE WHEN pg_catalog.format('%s', {column}) = 'NaN' THEN '' \
                  ELSE pg_catalog.substr(pg_catalog.record_send(ROW({column})), 9) END"
             ),
-            // 16 changed the output of this type for bytes above 127.
+            // 15 changed the output of this type for bytes above 127.
             oid::CHAR => format!("{column}::int4"),
             // octet_length reads the length of a stored value from its header, and decompresses nothing.
             oid::BYTEA => format!(

@@ -1,4 +1,4 @@
-//! What an operation cannot do because the old cluster runs a version before 13.
+//! What an operation cannot do because the old cluster runs an old major version.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
@@ -10,7 +10,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "The old major version supports everything that an operation uses.",
-    why: "PostgreSQL 9.6 to 12 can be upgraded, but lack some features that make an operation faster or safer.",
+    why: "Versions from PostgreSQL 9.6 on can be upgraded, but older ones lack some features that make an operation faster or safer.",
     hint: "Read each finding, and decide whether the limit is acceptable.",
     run,
 };
@@ -41,6 +41,22 @@ const LIMITS: [(Feature, &str, &str); 5] = [
         Feature::WalKeepSize,
         "has no max_slot_wal_keep_size, so only the agent limits the WAL that slots retain",
         "Keep the agents on the old hosts running, and monitor the free disk space.",
+    ),
+];
+
+/// Columns whose text differs if only the new version has a feature: the query that finds them, the effect, and a hint.
+const COLUMNS: [(&str, Feature, &str, &str); 2] = [
+    (
+        "cube-columns",
+        Feature::ShortestFloats,
+        "the versions print these columns differently, so their rows may be reported as differing",
+        "Convert them to double precision[] for the upgrade.",
+    ),
+    (
+        "char-columns",
+        Feature::EscapedChars,
+        "a byte above 127 in these columns of type \"char\" can stop replication, and is replicated back as a backslash",
+        "If the application stores anything but ASCII in them, convert them to smallint for the upgrade.",
     ),
 ];
 
@@ -99,19 +115,15 @@ fn run(view: &View<'_>) -> Verdict {
                 format!("Update to {} or later, or list the tables of these publications.", shown(fixed)),
             ));
         }
-        for found in db.refusals.iter().filter(|found| found.question == "cube-columns") {
-            let message = format!(
-                "the versions print these columns differently, so their rows may be reported as differing: {}",
-                few(&found.items)
-            );
-            problems.push(
-                Problem::warning(
-                    format!("database \"{}\"", db.name),
-                    message,
-                    "Convert them to double precision[] for the upgrade.",
-                )
-                .listing(db, &found.items),
-            );
+        for (question, feature, effect, hint) in COLUMNS {
+            let found = db.refusals.iter().filter(|found| found.question == question);
+            problems.extend(found.filter(|_| PgVersion(view.cluster.new.version).has(feature)).map(
+                |found| {
+                    let message = format!("{effect}: {}", few(&found.items));
+                    Problem::warning(format!("database \"{}\"", db.name), message, hint)
+                        .listing(db, &found.items)
+                },
+            ));
         }
     }
     Some(problems)
@@ -121,6 +133,7 @@ fn run(view: &View<'_>) -> Verdict {
 mod tests {
     use super::*;
     use crate::check::testing::healthy;
+    use pgleap_proto::agent::Refusal;
     use pgleap_proto::fleet::finding::Severity;
 
     #[test]
@@ -138,5 +151,17 @@ mod tests {
         };
         assert!(has(100_007, Severity::Error, "feed") && !has(100_008, Severity::Error, ""));
         assert!(has(100_008, Severity::Note, "does not replicate TRUNCATE"));
+    }
+
+    #[test]
+    fn columns_of_type_char_matter_from_version_15_on() {
+        let is_reported = |new| {
+            let mut case = healthy();
+            (case.cluster.old.version, case.cluster.new.version) = (13, new);
+            let items = vec!["public.flags.kind".into()];
+            case.database("app").refusals.push(Refusal { question: "char-columns".into(), items });
+            case.findings(CHECK.name).iter().any(|found| found.message.contains("public.flags.kind"))
+        };
+        assert!(is_reported(15) && !is_reported(14));
     }
 }
