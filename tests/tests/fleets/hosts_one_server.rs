@@ -38,7 +38,12 @@ async fn readme_commands_work_as_written() -> Result<()> {
         }
     }
     let host = hosts.machine("h1");
-    host.ssh("systemctl is-active postgresql@18-main && ! ls /etc/systemd/system/pgleap* && grep -q switchover pgleap-main-*-audit.json")?;
+    // pg_ctlcluster keeps probing the server for about two seconds after it has started.
+    eventually("the new server's unit to be active", TIMEOUT, async || {
+        host.ssh("systemctl is-active postgresql@18-main").map(Some)
+    })
+    .await?;
+    host.ssh("! ls /etc/systemd/system/pgleap* && grep -q switchover pgleap-main-*-audit.json")?;
     let left = host.ssh("ls -d /etc/pgleap /var/lib/pgleap/* /root/.config/pgleap; systemctl is-active pgleap-agent pgleap-coordinator; true")?;
     ensure!(Vec::from_iter(left.split_whitespace()) == ["inactive"; 2], "{left}");
     let query = "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -p 5432 -XAtc \"SELECT left(version(), 13), count(*) FROM pgbench_accounts\"";
