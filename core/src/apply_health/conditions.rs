@@ -47,6 +47,12 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
     let what = if subject.is_empty() { command.clone() } else { format!("{command} of {subject}") };
     let [show, retry, done] =
         ["show", "retry", "done"].map(|verb| format!("\"pgleap ddl {verb} {} {id}\"", follower.cluster));
+    // A remote subscriber resynchronizes every new table, and a gap stays open until no table is left.
+    let wait_for_tables = if follower.node.is_remote() {
+        format!("{WAIT} Each new table takes seconds; if they appear faster, suspend the application's DDL.")
+    } else {
+        WAIT.into()
+    };
     match code {
         Code::ReplicationHazard => (
             format!("hazard to replication: {subject}"),
@@ -62,7 +68,7 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         ),
         Code::ReplicationGap => (
             format!("replication to {name} has a gap, so its tables are being compared: {subject}"),
-            WAIT.into(),
+            wait_for_tables,
         ),
         Code::GapRepaired => (
             format!("a gap in replication to {name} was repaired: {cause}"),
@@ -82,13 +88,9 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         Code::ResyncInProgress if condition.is_comparison() => {
             (format!("table {subject} was rewritten, and its rows are being compared"), WAIT.into())
         }
-        Code::ResyncInProgress if follower.node.is_remote() => (
-            format!("table {subject} is being resynchronized on {name}"),
-            format!(
-                "{WAIT} Each new table takes seconds; if they appear faster, suspend the application's DDL."
-            ),
-        ),
-        Code::ResyncInProgress => (format!("table {subject} is being resynchronized on {name}"), WAIT.into()),
+        Code::ResyncInProgress => {
+            (format!("table {subject} is being resynchronized on {name}"), wait_for_tables)
+        }
         Code::TableResyncFailed => (
             format!(
                 "could not resynchronize table {subject} on {name}: {}",

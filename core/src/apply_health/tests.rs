@@ -181,6 +181,20 @@ fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
 }
 
 #[test]
+fn only_a_remote_subscriber_asks_for_a_break_in_new_tables() {
+    let remote = Node { remote: Some(Box::default()), ..Node::default() };
+    for tag in [GAP, RESYNC] {
+        let ddl = vec![LeftDdl { tag: tag.into(), ..LeftDdl::default() }];
+        let observation = ObserveReply { ddl, ..ObserveReply::default() };
+        let asks = [&Node::default(), &remote].map(|node| {
+            let found = problems(Follower { cluster: "shop", side: Side::Old, node }, &observation, MAX_AGE);
+            found[0].hint.contains("suspend the application's DDL")
+        });
+        assert_eq!(asks, [false, true], "{tag}");
+    }
+}
+
+#[test]
 fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
     let ddl = [("CREATE VIEW", LOST), ("REPAIRED", "resynchronized public.t")].map(|(tag, reason)| LeftDdl {
         tag: tag.into(),
