@@ -19,21 +19,17 @@ impl Run {
         let fleet = &self.scenario.fleet;
         let started = Instant::now();
         let line = [&[arguments[0], &fleet.name], &arguments[1..]].concat();
-        let mut has_suspended = false;
         loop {
             self.say(format!("pgleap {}", line.join(" ")));
             let ran = fleet.begin(&line).end(TIMEOUT).await?;
             let text = ran.text();
             if ran.code == 0 {
-                if has_suspended {
-                    self.application.suspend_ddl(false);
-                }
+                self.application.suspend_ddl(false);
                 return Ok(());
             }
             self.say(&text);
             if text.contains(SUSPEND_DDL) {
                 self.application.suspend_ddl(true);
-                has_suspended = true;
             }
             let databases =
                 text.lines().filter_map(|line| line.trim().strip_prefix("database \"")?.strip_suffix('"'));
@@ -59,13 +55,20 @@ impl Run {
     }
 
     /// Waits until a new row has arrived, and the status is clean. It must not be clean for long without that row.
+    /// If the status still asks for it after a minute, DDL is suspended until the next command has succeeded.
     pub(super) async fn until_replicated(&self) -> Result<()> {
         let Run { scenario, writer, .. } = self;
         let mark = scenario.leader(*writer).insert_mark(DATABASE).await?;
-        let reported = std::cell::Cell::new(Instant::now());
+        let started = Instant::now();
+        let reported = std::cell::Cell::new(started);
         let has_arrived = eventually("replication to be healthy", TIMEOUT, async || {
             let has_arrived = scenario.leader(writer.other()).value(DATABASE, &mark).await?.is_some();
             let status = scenario.fleet.status(&scenario.fleet.name).await?.unwrap_or_default();
+            if started.elapsed() > REPORT_LIMIT
+                && status.problems.iter().any(|one| one.cure.contains(SUSPEND_DDL))
+            {
+                self.application.suspend_ddl(true);
+            }
             if status.state != "waiting"
                 || status.problems.iter().any(|one| one.kind != "hazard" && one.kind != "failover")
             {
