@@ -39,13 +39,18 @@ const UNJOINED_OWNERS: &str = concat!(
 );
 
 /// Conditions on a row `c` of `pg_class`. `is_providers`: the login cannot act as its owner, and no grant changes that.
-const OBSTACLES: [(Kind, &str); 7] = [
+const OBSTACLES: [(Kind, &str); 8] = [
     (Kind::ProviderRelations, "is_providers AND NOT is_member"),
     (Kind::ExtensionTables, "is_providers AND is_member AND relkind = 'r'"),
     (
         Kind::RevokedPrivileges,
         "relkind = 'r' AND pg_has_role(relowner, 'USAGE') AND NOT (has_schema_privilege(relnamespace, 'USAGE')
            AND has_table_privilege(relowner, c.oid, 'SELECT') AND has_table_privilege(relowner, c.oid, 'INSERT'))",
+    ),
+    (
+        Kind::OwnersWithoutUsage,
+        "relkind = 'r' AND relpersistence = 'p' AND NOT is_providers
+           AND NOT has_schema_privilege(relowner, relnamespace, 'USAGE')",
     ),
     (Kind::ForcedRowSecurity, "relrowsecurity AND relforcerowsecurity AND NOT is_providers"),
     (

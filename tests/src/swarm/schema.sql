@@ -2,6 +2,7 @@ CREATE SCHEMA swarm AUTHORIZATION app;
 CREATE TABLE swarm.events (event text PRIMARY KEY);
 -- On a managed server, that is the master user.
 ALTER TABLE swarm.events OWNER TO postgres;
+GRANT USAGE ON SCHEMA swarm TO postgres;
 GRANT ALL ON swarm.events TO app;
 SET ROLE app;
 CREATE TYPE swarm.mood AS ENUM ('first');

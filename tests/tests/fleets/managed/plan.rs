@@ -48,6 +48,7 @@ async fn check_changes_nothing_and_prints_grants_that_work() -> Result<()> {
 
     let obstacles = "ALTER TABLE team.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
         REVOKE INSERT ON team.t FROM \"Team A\"; CREATE MATERIALIZED VIEW team.v AS SELECT random();
+        CREATE TABLE team.guest (id int PRIMARY KEY); ALTER TABLE team.guest OWNER TO postgres;
         CREATE ROLE heir LOGIN IN ROLE pgleap; CREATE TRIGGER pgleap_0123ab_truncate BEFORE UPDATE ON team.t
         FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger();
         ALTER TABLE team.t ENABLE ALWAYS TRIGGER pgleap_0123ab_truncate";
@@ -57,6 +58,7 @@ async fn check_changes_nothing_and_prints_grants_that_work() -> Result<()> {
     let texts = [
         "security on their owner: team.t",
         "privileges are missing for these tables: team.t",
+        "lacks USAGE on their schema: team.guest",
         "cannot mute on a remote node: team.t",
         "volatile functions: team.v",
         "to the provider: team.v",

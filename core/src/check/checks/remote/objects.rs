@@ -1,5 +1,6 @@
 //! Objects that only a superuser could replicate completely.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::remote_obstacle::Kind;
 use pgleap_proto::side::Side;
 
@@ -18,6 +19,10 @@ pub(in crate::check) const CHECK: Check = Check {
 
 fn run(view: &View<'_>) -> Verdict {
     let old = Primary::of(view, Side::Old)?;
+    let copies_as_owner = PgVersion(view.cluster.new.version).has(Feature::ApplyAsOwner);
+    // With other targets, table synchronization workers only resynchronize.
+    let workers_copy_all =
+        view.cluster.method() != Method::Snapshot && Primary::of(view, Side::New).is_some();
     let mut problems = Vec::new();
     for found in &old.remote.obstacles {
         let database = old.server.databases.iter().find(|database| database.name == found.database)?;
@@ -27,6 +32,8 @@ fn run(view: &View<'_>) -> Verdict {
             | Kind::PartitionedReferences
             | Kind::VolatileViews
             | Kind::UserMappings => Problem::warning,
+            Kind::OwnersWithoutUsage if !copies_as_owner => continue,
+            Kind::OwnersWithoutUsage if !workers_copy_all => Problem::warning,
             _ => Problem::error,
         };
         let message = format!("{what}: {}", few(&found.names));
@@ -58,6 +65,10 @@ fn describe(kind: Kind, method: Method) -> (&'static str, &'static str) {
         Kind::RevokedPrivileges => (
             "privileges are missing for these tables",
             "Grant SELECT and INSERT on each to its owner, and USAGE on its schema to pgleap's login.",
+        ),
+        Kind::OwnersWithoutUsage => (
+            "a subscription cannot copy tables whose owner lacks USAGE on their schema",
+            "Grant USAGE on each table's schema to the table's owner.",
         ),
         Kind::ForcedRowSecurity => (
             "tables force row-level security on their owner",

@@ -4,7 +4,8 @@ mod snapshot;
 
 use jiff::Timestamp;
 use pgleap_proto::agent::outbound_facts::Answer;
-use pgleap_proto::agent::{OutboundFacts, RemoteFacts};
+use pgleap_proto::agent::remote_obstacle::Kind;
+use pgleap_proto::agent::{OutboundFacts, RemoteFacts, RemoteObstacle};
 use pgleap_proto::fleet::finding::Severity::{Error, Warning};
 
 use crate::check::testing::{Case, of_file};
@@ -42,6 +43,21 @@ fn only_a_primary_that_is_yet_to_come_may_refuse_connections() {
     });
     between.expect("remote-access", Error, "could not connect");
     leaving.expect_none("remote-access");
+}
+
+#[test]
+fn owner_without_usage_is_an_error_only_if_the_initial_copy_would_fail() {
+    let with = |file: &str, version| {
+        let mut case = of_file(file);
+        case.cluster.new.version = version;
+        let (kind, database) = (Kind::OwnersWithoutUsage.into(), case.server(0).databases[0].name.clone());
+        old(&mut case).obstacles = vec![RemoteObstacle { kind, database, names: vec!["s.t".into()] }];
+        case
+    };
+    with(REMOTE, 16).expect("remote-objects", Error, "lacks USAGE on their schema: s.t");
+    with(REMOTE, 15).expect_none("remote-objects");
+    with(SNAPSHOT, 16).expect("remote-objects", Warning, "s.t");
+    with(&leaving_remote(), 16).expect("remote-objects", Warning, "s.t");
 }
 
 #[test]
