@@ -1,5 +1,6 @@
 //! Copies the databases one after the other, in waves, and shuts the server down with everything on disk.
 
+mod influx;
 mod remote;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use pgleap_system::error::retry::MAX_FAILURES;
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::report::Reporter;
 
+use self::influx::Influx;
 use super::Request;
 use crate::replication::continuity::permit;
 use crate::replication::copy::meter::{Amount, Meter};
@@ -146,13 +148,19 @@ impl Request<'_> {
         };
         let link = Link::connect(&View::new(cluster.clone(), Side::New.message())?, &cx.tls).await?;
         let (mut errors, mut failed_waves) = (Vec::<StepError>::new(), 0);
+        let mut influx = Influx::default();
         loop {
             meter.set_left([target.left().await?, later].into_iter().sum());
             let statements: i64 = target.value(STATEMENTS).await?;
             if target.resume().await? {
                 wave.copy_large_objects(&link).await?;
-                meter.set_activity(format!("catching up with database \"{database}\""));
-                self.catch_up(slot).await?;
+                loop {
+                    influx.note(target.left().await?.tables);
+                    meter.set_activity(influx.describe(&format!("catching up with database \"{database}\"")));
+                    if self.catch_up(slot).await? {
+                        break;
+                    }
+                }
                 // DDL that was still to be replayed explains an error, but not every time.
                 if let Some(first) = errors.first()
                     && (failed_waves >= MAX_FAILURES || target.value::<i64>(STATEMENTS).await? == statements)
@@ -196,7 +204,7 @@ impl Request<'_> {
         })
     }
 
-    async fn catch_up(&self, slot: &DatabaseSlot) -> Result<()> {
+    async fn catch_up(&self, slot: &DatabaseSlot) -> Result<bool> {
         // The meter reports the progress.
         self.catch_up_step(slot)
             .between_waves(&Context { report: Reporter::default(), ..self.cx.clone() })

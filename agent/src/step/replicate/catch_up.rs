@@ -166,17 +166,13 @@ impl CatchUpStep {
         }
     }
 
-    /// Catches up, and gives stale tables their definitions, between two waves of a logical copy.
-    pub(in crate::step) async fn between_waves(&self, cx: &Context) -> Result<()> {
-        loop {
-            self.pass_mark(cx).await?;
-            // Only `pass_mark` notices a failing worker.
-            if let Ok(result) =
-                tokio::time::timeout(DDL_ARRIVAL_TIMEOUT, resync(cx, &self.replication()).copy_all()).await
-            {
-                return result;
-            }
-        }
+    /// Catches up, and gives stale tables their definitions, between two waves of a logical copy. Returns false if
+    /// some are still stale. Only the next call would notice a failing worker.
+    pub(in crate::step) async fn between_waves(&self, cx: &Context) -> Result<bool> {
+        self.pass_mark(cx).await?;
+        let copied =
+            tokio::time::timeout(DDL_ARRIVAL_TIMEOUT, resync(cx, &self.replication()).copy_all()).await;
+        copied.map_or(Ok(false), |result| result.map(|()| true))
     }
 
     /// Takes a mark now, waits until every slot has passed it, and returns it.

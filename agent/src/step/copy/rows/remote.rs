@@ -17,6 +17,7 @@ use pgleap_system::report::Reporter;
 use serde_json::Value;
 use tokio::time::sleep;
 
+use super::influx::Influx;
 use crate::replication::copy::meter::{Amount, Meter};
 use crate::replication::copy::source::Source;
 use crate::replication::copy::target::Target;
@@ -171,12 +172,17 @@ impl<'a> Database<'a> {
     }
 
     async fn copy_tables(&self, resync: &Resync<'_>) -> Result<()> {
+        let (mut influx, mut before) = (Influx::default(), 0);
         loop {
             self.target.query("SELECT {copy}.advance()", &[]).await?;
             let obstacle = resync.advance_initial_copy().await?;
-            if self.report(obstacle.as_ref().map_or("copying the tables", |error| &error.message)).await? == 0
-            {
+            let activity = obstacle.as_ref().map_or("copying the tables", |error| &error.message);
+            let left = self.report(&influx.describe(activity)).await?;
+            if left == 0 {
                 return Ok(());
+            }
+            if left > std::mem::replace(&mut before, left) {
+                influx.note(left);
             }
             sleep(ROUND_INTERVAL).await;
         }
