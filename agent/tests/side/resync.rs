@@ -203,6 +203,27 @@ fn validation_awaits_a_resynchronization_and_still_finds_other_differences() {
 }
 
 #[test]
+fn validation_forgets_a_table_that_is_dropped_during_its_resynchronization() {
+    scenario("resync::validation_forgets_a_table_that_is_dropped_during_its_resynchronization", async || {
+        let pair = pair().await;
+        pair.old.sql("app", r#"CREATE TABLE "M m" (id int PRIMARY KEY); INSERT INTO "M m" VALUES (1)"#);
+        arrived(&pair, Side::Old, "the table");
+        run_locally(&pair, Side::New, r#"DELETE FROM "M m""#);
+        let output = with(&pair, Side::New, &["M m"], async |resync| {
+            resync.begin(&[]).await?;
+            let dropped = async {
+                let is_awaited =
+                    async || format!("{:?}", resync.compare.report.watch().0).contains("M m: waiting");
+                eventually("the validation to await the copy", is_awaited).await;
+                pair.old.sql("app", r#"DROP TABLE "M m""#);
+            };
+            tokio::join!(resync.validate(resync.compare.progress(resync.params)?), dropped).0
+        });
+        assert_eq!(output.await.unwrap().differing, []);
+    });
+}
+
+#[test]
 fn rewritten_table_is_compared_and_repaired() {
     scenario("resync::rewritten_table_is_compared_and_repaired", async || {
         let pair = pair().await;

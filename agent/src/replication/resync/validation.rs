@@ -1,4 +1,5 @@
-//! A migration can start a resynchronization during a validation. That table is compared again once it has been copied.
+//! A migration can start a resynchronization during a validation. That table is compared again once it has been copied
+//! or dropped.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,12 @@ use crate::replication::validate::request::examples;
 use crate::replication::validate::scope::Scope;
 
 const MAX_REPETITIONS: u32 = 3;
-/// A task's token changes with each of its steps.
-const TOKENS: &str = "SELECT nspname || '.' || relname, facts ->> 'token' FROM {schema}.ddl \
-    JOIN pg_class c ON c.oid::text = facts ->> 'relation' JOIN pg_namespace n ON n.oid = relnamespace \
-    WHERE tag IN ('RESYNC', 'COMPARE') AND facts ? 'token'";
+/// A task's token changes with each of its steps, and here also when its table is dropped.
+const TOKENS: &str = "SELECT name, concat(facts ->> 'token', c.oid) FROM {schema}.ddl \
+    LEFT JOIN pg_class c ON c.oid::text = facts ->> 'relation' LEFT JOIN pg_namespace n ON n.oid = relnamespace, \
+    coalesce(nspname || '.' || relname, \
+      array_to_string(parse_ident(substring(settings ->> 'table' FROM '^[^0-9].*')), '.')) AS name \
+    WHERE tag IN ('RESYNC', 'COMPARE') AND facts ? 'token' AND facts ->> 'relation' IS NOT NULL AND name IS NOT NULL";
 
 /// A database and a table.
 type Name = (String, String);
