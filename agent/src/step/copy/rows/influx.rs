@@ -1,6 +1,6 @@
 //! Notices that new tables keep a copy from ending, which it does only in a moment when no table is left.
 
-/// After this many setbacks without progress, the operator is told.
+/// After this many setbacks without progress, the status shows advice.
 const MAX_SETBACKS: u32 = 3;
 
 #[derive(Debug, Default)]
