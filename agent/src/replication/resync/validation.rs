@@ -1,7 +1,7 @@
 //! A migration can start a resynchronization during a validation. That table is compared again once it has been copied
 //! or dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_host::state::evidence;
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
@@ -20,6 +20,9 @@ const TOKENS: &str = "SELECT name, concat(facts ->> 'token', c.oid) FROM {schema
       array_to_string(parse_ident(substring(settings ->> 'table' FROM '^[^0-9].*')), '.')) AS name \
     WHERE tag IN ('RESYNC', 'COMPARE') AND facts ? 'token' AND facts ->> 'relation' IS NOT NULL AND name IS NOT NULL";
 
+const NAMES: &str = "SELECT c.oid, nspname || '.' || relname \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'p')";
+
 /// A database and a table.
 type Name = (String, String);
 
@@ -30,7 +33,7 @@ fn name(difference: &TableDifference) -> Name {
 impl Resync<'_> {
     /// Compares the rows.
     pub async fn validate(&self, progress: Progress) -> Result<ValidatedOutput> {
-        let mut before = self.tokens().await?;
+        let (mut before, mut old_names) = (self.tokens().await?, self.names().await?);
         let mut output = self.compare.rows(self.params, progress).await?;
         for _ in 0..MAX_REPETITIONS {
             let differing = BTreeSet::from_iter(output.differing.iter().map(name));
@@ -46,11 +49,15 @@ impl Resync<'_> {
                 copied => drop(copied?),
             }
             let now = self.tokens().await?;
-            let again = &differing & &now.difference(&before).map(|(name, _)| name.clone()).collect();
+            let mut again = &differing & &now.difference(&before).map(|(name, _)| name.clone()).collect();
             if again.is_empty() {
                 break;
             }
-            before = now;
+            // The table that differed may have been renamed, and another one given its name.
+            let names = self.names().await?;
+            let renamed = old_names.iter().filter(|(_, old)| again.contains(old));
+            again.extend(Vec::from_iter(renamed.filter_map(|(id, _)| names.get(id).cloned())));
+            (before, old_names) = (now, names);
             let mut params = self.params.clone();
             params.slots.retain(|slot| again.iter().any(|(database, _)| *database == slot.database));
             let scope =
@@ -69,6 +76,17 @@ impl Resync<'_> {
             )?;
         }
         Ok(output)
+    }
+
+    /// The name of each table, by its database and OID.
+    async fn names(&self) -> Result<BTreeMap<(String, u32), Name>> {
+        let mut all = BTreeMap::new();
+        for tasks in self.connect().await? {
+            for row in tasks.query(NAMES, &[]).await? {
+                all.insert((tasks.database.clone(), row.get(0)), (tasks.database.clone(), row.get(1)));
+            }
+        }
+        Ok(all)
     }
 
     async fn tokens(&self) -> Result<BTreeSet<(Name, String)>> {
