@@ -20,6 +20,9 @@ const DUE: &str = "SELECT facts ->> 'token', relation::regclass::text, coalesce(
     FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation, {schema}.gap() AS gap \
     WHERE is_pending AND step = 'stale' AND facts ->> 'released' IS DISTINCT FROM coalesce(gap ->> 'token', '')";
 
+const HAS_NAME: &str = "SELECT FROM {schema}.ddl \
+    WHERE outcome <> 'done' AND facts ->> 'token' = $1 AND (facts ->> 'relation')::oid::regclass::text = $2";
+
 const RELEASE: &str = "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object({released}, $2::text) \
     WHERE outcome <> 'done' AND facts ->> 'token' = $1";
 
@@ -71,7 +74,12 @@ impl Resync<'_> {
                 None if row.get(3) || may_hide_writes(state_dir, operation, &tasks.session).await? => None,
                 None => Some(Evidence::Replicated),
             };
-            match Box::pin(self.saver().pass((node, database), Data::Table(table), evidence)).await {
+            let passed = Box::pin(self.saver().pass((node, database), Data::Table(table), evidence)).await;
+            // Replicated DDL may have dropped the table, or given its name to another one.
+            if tasks.query(HAS_NAME, &[&token, &table]).await?.is_empty() {
+                continue;
+            }
+            match passed {
                 Ok((evidence, file)) => {
                     if let Some(file) = file {
                         let line =

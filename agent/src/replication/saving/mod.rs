@@ -112,8 +112,9 @@ impl Saver {
     /// Fails if the data is too large to save.
     pub async fn check_size(&self, session: &Session, data: Data<'_>) -> Result<()> {
         let row = match data {
+            // The size of a table that is being dropped is NULL.
             Data::Table(name) => {
-                session.query_one("SELECT pg_table_size($1::text::regclass)", &[&name]).await
+                session.query_one("SELECT coalesce(pg_table_size($1::text::regclass), 0)", &[&name]).await
             }
             Data::Rows(rows) => {
                 session

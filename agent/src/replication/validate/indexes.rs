@@ -21,7 +21,7 @@ const SCHEMA: &str = "pgleap_amcheck";
 
 /// The indexes of users' tables, with the table that the user knows. Its TOAST table has an index, too.
 const INDEXES: &str = "SELECT i.indexrelid::int8, n.nspname || '.' || x.relname, tn.nspname::text, t.relname::text, \
-      pg_catalog.pg_relation_size(i.indexrelid), \
+      coalesce(pg_catalog.pg_relation_size(i.indexrelid), 0), \
       CASE WHEN @relispartition(t) THEN (SELECT pg_catalog.array_agg(pn.nspname || '.' || p.relname) \
         FROM @partition_ancestors(t.oid) AS anc(relid) JOIN pg_catalog.pg_class p ON p.oid = anc.relid \
           AND p.oid <> t.oid \
