@@ -74,6 +74,11 @@ pub async fn finish(pair: &Pair, subscriber: Side) {
     .await;
 }
 
+/// Starts a resynchronization, and leaves it to others.
+async fn begin(pair: &Pair, table: &str) {
+    with(pair, Side::New, &[table], async |resync| resync.begin(&[]).await).await.unwrap();
+}
+
 pub fn resync_automatically(pair: &Pair) {
     let function = format!("{TAG}.resyncs_automatically() RETURNS boolean LANGUAGE sql AS 'SELECT true'");
     for side in [Side::Old, Side::New] {
@@ -220,6 +225,60 @@ fn validation_forgets_a_table_that_is_dropped_during_its_resynchronization() {
             tokio::join!(resync.validate(resync.compare.progress(resync.params)?), dropped).0
         });
         assert_eq!(output.await.unwrap().differing, []);
+    });
+}
+
+#[test]
+fn validation_keeps_the_difference_of_a_table_whose_name_is_reused() {
+    scenario("resync::validation_keeps_the_difference_of_a_table_whose_name_is_reused", async || {
+        let pair = pair().await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); INSERT INTO m VALUES (1)");
+        pair.old.sql("app", "CREATE TABLE slow (id int PRIMARY KEY); INSERT INTO slow VALUES (1)");
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(&pair, Side::New, "DELETE FROM m; DELETE FROM slow");
+        begin(&pair, "slow").await;
+        let output = with(&pair, Side::New, &["m", "slow"], async |resync| {
+            let replaced = async {
+                let is_awaited =
+                    async || format!("{:?}", resync.compare.report.watch().0).contains("slow: waiting");
+                eventually("the validation to await the copy", is_awaited).await;
+                pair.old.sql("app", "ALTER TABLE m RENAME TO archive; CREATE TABLE m (id int PRIMARY KEY)");
+                arrived(&pair, Side::Old, "the replacement");
+                begin(&pair, "m").await;
+            };
+            tokio::join!(resync.validate(resync.compare.progress(resync.params)?), replaced).0
+        });
+        let differing = output.await.unwrap().differing;
+        assert_eq!(Vec::from_iter(differing.iter().map(|one| one.table.as_str())), ["public.archive"]);
+    });
+}
+
+#[test]
+fn wait_that_new_tables_prolong_says_so() {
+    scenario("resync::wait_that_new_tables_prolong_says_so", async || {
+        let pair = pair().await;
+        let mut number = 0;
+        let mut replace = async || {
+            number += 1;
+            pair.old.sql("app", &format!("CREATE TABLE m{number} (id int PRIMARY KEY)"));
+            arrived(&pair, Side::Old, "the next table");
+            begin(&pair, &format!("m{number}")).await;
+            pair.old.sql("app", &format!("DROP TABLE IF EXISTS m{}", number - 1));
+        };
+        replace().await;
+        with(&pair, Side::New, &[], async |resync| {
+            let advises = async || {
+                replace().await;
+                format!("{:?}", resync.compare.report.watch().0).contains("suspend the application")
+            };
+            tokio::select! {
+                outcome = resync.copy_all() => panic!("{outcome:?}"),
+                () = eventually("the advice", advises) => {}
+            }
+        })
+        .await;
+        finish(&pair, Side::New).await;
+        check_clean(&pair, Side::Old);
     });
 }
 

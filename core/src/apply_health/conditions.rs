@@ -8,6 +8,8 @@ use pgleap_proto::traffic::condition::Severity;
 use super::{Follower, Kind, Problem, WRITABLE, resync};
 
 const WAIT: &str = "Wait until it has completed.";
+/// A switchover and the repair of a gap need a moment in which no table is being copied.
+const WAIT_FOR_TABLES: &str = "Wait until it has completed. If tables are created faster than they are copied, suspend the application's DDL.";
 
 /// The severity decides what the condition blocks, also if its code is of a later release.
 pub fn of_condition(follower: Follower<'_>, condition: &Condition) -> Problem {
@@ -47,12 +49,6 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
     let what = if subject.is_empty() { command.clone() } else { format!("{command} of {subject}") };
     let [show, retry, done] =
         ["show", "retry", "done"].map(|verb| format!("\"pgleap ddl {verb} {} {id}\"", follower.cluster));
-    // A remote subscriber resynchronizes every new table, and a gap stays open until no table is left.
-    let wait_for_tables = if follower.node.is_remote() {
-        format!("{WAIT} Each new table takes seconds; if they appear faster, suspend the application's DDL.")
-    } else {
-        WAIT.into()
-    };
     match code {
         Code::ReplicationHazard => (
             format!("hazard to replication: {subject}"),
@@ -68,7 +64,7 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         ),
         Code::ReplicationGap => (
             format!("replication to {name} has a gap, so its tables are being compared: {subject}"),
-            wait_for_tables,
+            WAIT_FOR_TABLES.into(),
         ),
         Code::GapRepaired => (
             format!("a gap in replication to {name} was repaired: {cause}"),
@@ -89,7 +85,7 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
             (format!("table {subject} was rewritten, and its rows are being compared"), WAIT.into())
         }
         Code::ResyncInProgress => {
-            (format!("table {subject} is being resynchronized on {name}"), wait_for_tables)
+            (format!("table {subject} is being resynchronized on {name}"), WAIT_FOR_TABLES.into())
         }
         Code::TableResyncFailed => (
             format!(

@@ -181,16 +181,12 @@ fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
 }
 
 #[test]
-fn only_a_remote_subscriber_asks_for_a_break_in_new_tables() {
-    let remote = Node { remote: Some(Box::default()), ..Node::default() };
+fn wait_for_copies_says_how_to_end_it() {
     for tag in [GAP, RESYNC] {
         let ddl = vec![LeftDdl { tag: tag.into(), ..LeftDdl::default() }];
-        let observation = ObserveReply { ddl, ..ObserveReply::default() };
-        let asks = [&Node::default(), &remote].map(|node| {
-            let found = problems(Follower { cluster: "shop", side: Side::Old, node }, &observation, MAX_AGE);
-            found[0].hint.contains("suspend the application's DDL")
-        });
-        assert_eq!(asks, [false, true], "{tag}");
+        let (node, observation) = (&Node::default(), ObserveReply { ddl, ..ObserveReply::default() });
+        let found = problems(Follower { cluster: "shop", side: Side::Old, node }, &observation, MAX_AGE);
+        assert!(found[0].hint.contains("suspend the application's DDL"), "{tag}");
     }
 }
 

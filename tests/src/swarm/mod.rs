@@ -9,7 +9,7 @@ mod maintenance;
 mod operator;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::PlanReply;
@@ -27,8 +27,10 @@ use crate::switching::Side;
 
 /// The status must report a stall within this time.
 pub const REPORT_LIMIT: Duration = Duration::from_secs(60);
-/// A logical copy asks for this if the schema changes during every dump, and a remote subscriber while it copies a new table.
+/// The advice when the schema changes during every dump, or tables are created faster than they are copied.
 const SUSPEND_DDL: &str = "suspend the application's DDL";
+/// The operator follows that advice only after waiting this long, so that most waits end under DDL.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 struct Run {
     consumer: Option<Process>,
@@ -140,9 +142,11 @@ impl Run {
             let held = || {
                 holds.iter().position(|at| fleet.is_held(&at.process, &at.name).is_ok_and(|is_held| is_held))
             };
+            let started = Instant::now();
             fleet
                 .wait_for("the next phase", LIMIT, |status| {
-                    held().is_some() || format!("{status:?}").contains(SUSPEND_DDL)
+                    held().is_some()
+                        || started.elapsed() > PATIENCE && format!("{status:?}").contains(SUSPEND_DDL)
                 })
                 .await?;
             if held().is_none() {

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use super::application::DATABASE;
-use super::{REPORT_LIMIT, Run, SUSPEND_DDL};
+use super::{PATIENCE, REPORT_LIMIT, Run, SUSPEND_DDL};
 use crate::failovers::TIMEOUT;
 use crate::harness::eventually;
 use crate::switching::verb;
@@ -28,7 +28,7 @@ impl Run {
                 return Ok(());
             }
             self.say(&text);
-            if text.contains(SUSPEND_DDL) {
+            if started.elapsed() > PATIENCE && text.contains(SUSPEND_DDL) {
                 self.application.suspend_ddl(true);
             }
             let databases =
@@ -64,7 +64,7 @@ impl Run {
         let has_arrived = eventually("replication to be healthy", TIMEOUT, async || {
             let has_arrived = scenario.leader(writer.other()).value(DATABASE, &mark).await?.is_some();
             let status = scenario.fleet.status(&scenario.fleet.name).await?.unwrap_or_default();
-            if started.elapsed() > REPORT_LIMIT
+            if started.elapsed() > PATIENCE
                 && status.problems.iter().any(|one| one.cure.contains(SUSPEND_DDL))
             {
                 self.application.suspend_ddl(true);

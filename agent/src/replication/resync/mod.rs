@@ -4,6 +4,7 @@
 
 mod discard;
 pub mod gap;
+pub(crate) mod influx;
 mod load;
 pub mod maintenance;
 pub mod manual;
@@ -29,6 +30,7 @@ use pgleap_system::error::{Code, Diagnostic, Result, StepError, WithContext, req
 use pgleap_system::peer_client;
 use serde::Deserialize;
 
+use self::influx::Influx;
 use self::tasks::{Action, Task, Tasks};
 use crate::replication::validate::record::Progress;
 use crate::replication::validate::request::Compare;
@@ -162,10 +164,10 @@ impl Resync<'_> {
 
     /// Drives all tasks until the `wanted` ones are copied, and returns those.
     async fn copy(&self, databases: &[Tasks], wanted: impl Fn(&Task) -> bool) -> Result<Vec<Task>> {
-        let (mut refusals, mut workers, started) =
-            (Failures::default(), ApplyWatch::default(), Instant::now());
+        let (mut refusals, mut workers, mut influx, started) =
+            (Failures::default(), ApplyWatch::default(), Influx::default(), Instant::now());
         loop {
-            let mut all = Vec::new();
+            let (mut all, mut created) = (Vec::new(), Vec::new());
             for tasks in databases {
                 let (due, called) = self.round(tasks).await?;
                 match called {
@@ -175,7 +177,10 @@ impl Resync<'_> {
                     _ => {}
                 }
                 all.extend(due.into_iter().filter(&wanted));
+                let rows = tasks.query(influx::RESYNCS, &[]).await?;
+                created.extend(rows.iter().flat_map(|row| row.get::<_, Vec<SystemTime>>(0)));
             }
+            influx.note(&created);
             let copying: Vec<&Task> = all.iter().filter(|task| task.is_copying()).collect();
             let Some(first) = copying.first() else { return failures(&all).map_or(Ok(all), Err) };
             let activity =
@@ -187,7 +192,7 @@ impl Resync<'_> {
             {
                 message = format!("{message}; replication is failing: {error}");
             }
-            self.compare.report.progress(done, total, "tables", message);
+            self.compare.report.progress(done, total, "tables", influx.describe(&message));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -1,6 +1,5 @@
 //! Copies the databases one after the other, in waves, and shuts the server down with everything on disk.
 
-mod influx;
 mod remote;
 
 use std::collections::BTreeMap;
@@ -18,7 +17,6 @@ use pgleap_system::error::retry::MAX_FAILURES;
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::report::Reporter;
 
-use self::influx::Influx;
 use super::Request;
 use crate::replication::continuity::permit;
 use crate::replication::copy::meter::{Amount, Meter};
@@ -27,6 +25,7 @@ use crate::replication::copy::target::Target;
 use crate::replication::copy::wave::Wave;
 use crate::replication::link::Link;
 use crate::replication::migration;
+use crate::replication::resync::influx::{self, Influx};
 use crate::replication::view::View;
 use crate::step::replicate::catch_up::CatchUpStep;
 use crate::step::{Probe, Step, verify_by_probe};
@@ -155,7 +154,7 @@ impl Request<'_> {
             if target.resume().await? {
                 wave.copy_large_objects(&link).await?;
                 loop {
-                    influx.note(target.left().await?.tables);
+                    influx.note(&target.value::<Vec<_>>(influx::RESYNCS).await?);
                     meter.set_activity(influx.describe(&format!("catching up with database \"{database}\"")));
                     if self.catch_up(slot).await? {
                         break;

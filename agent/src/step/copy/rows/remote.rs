@@ -17,7 +17,6 @@ use pgleap_system::report::Reporter;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::influx::Influx;
 use crate::replication::copy::meter::{Amount, Meter};
 use crate::replication::copy::source::Source;
 use crate::replication::copy::target::Target;
@@ -25,6 +24,7 @@ use crate::replication::copy::wave::Wave;
 use crate::replication::link::Link;
 use crate::replication::migration;
 use crate::replication::resync::Resync;
+use crate::replication::resync::influx::{self, Influx};
 use crate::replication::view::View;
 use crate::step::copy::Request;
 use crate::step::replicate::catch_up::{CatchUpStep, resync};
@@ -172,18 +172,15 @@ impl<'a> Database<'a> {
     }
 
     async fn copy_tables(&self, resync: &Resync<'_>) -> Result<()> {
-        let (mut influx, mut before) = (Influx::default(), 0);
+        let mut influx = Influx::default();
         loop {
             self.target.query("SELECT {copy}.advance()", &[]).await?;
             let obstacle = resync.advance_initial_copy().await?;
             let activity = obstacle.as_ref().map_or("copying the tables", |error| &error.message);
-            let left = self.report(&influx.describe(activity)).await?;
-            if left == 0 {
+            if self.report(&influx.describe(activity)).await? == 0 {
                 return Ok(());
             }
-            if left > std::mem::replace(&mut before, left) {
-                influx.note(left);
-            }
+            influx.note(&self.target.value::<Vec<_>>(influx::ALL_COPIES).await?);
             sleep(ROUND_INTERVAL).await;
         }
     }
