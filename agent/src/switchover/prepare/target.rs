@@ -1,5 +1,4 @@
-//! Checks and prepares everything that a switchover can do before clients wait: sessions, statements, the
-//! fenced file, and the proof that the target could take over now. Clients can write all the time.
+//! Prepares the primary of the subscriber, and proves that it could take over.
 
 use std::time::Duration;
 
@@ -8,18 +7,14 @@ use pgleap_common::units::count;
 use pgleap_host::fence::{self, Fence, schedulers};
 use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_postgres::sql::ident;
-use pgleap_postgres::truncates;
-use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions};
+use pgleap_postgres::{ddl, relations, subscription_owner, subscriptions, truncates};
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{Counters, SlotPositionsRequest, TablesRequest};
 use pgleap_proto::side::Side;
-use pgleap_proto::traffic::{
-    ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest, FenceReply, HandoverOptions,
-    SequenceState,
-};
+use pgleap_proto::traffic::{ArmTargetReply, ArmTargetRequest, HandoverOptions, SequenceState};
 use pgleap_system::error::retry::despite_ddl;
-use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError};
 use pgleap_system::peer_client;
 use pgleap_system::wait::Wait;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -27,23 +22,19 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
-use super::handover;
-use super::lag_limit::LagLimit;
-use super::left_ddl::LeftDdl;
-use super::sequences::Writer;
-use super::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
-use super::tables::Schema;
-use super::unlogged::Unlogged;
-use super::workers::{self, STOP_TIMEOUT, Workers};
-use super::{
-    Call, counters, own_subscriptions, passwords, quorum, refresh_sequences, retriable, running_transactions,
-    slots, standbys,
-};
+use super::prepare_all;
 use crate::replication::continuity::{own_slots, skips};
 use crate::replication::definitions;
-use crate::replication::globals::{self, Mode, Pass, Subscriber, legacy};
+use crate::replication::globals::{Mode, Pass, Subscriber, legacy};
 use crate::replication::link::Link;
 use crate::replication::view::{View, missing_field};
+use crate::switchover::lag_limit::LagLimit;
+use crate::switchover::left_ddl::LeftDdl;
+use crate::switchover::sequences::Writer;
+use crate::switchover::sessions::{Database, Sessions, check_none_prepared, check_primary, flushed};
+use crate::switchover::{
+    Call, counters, handover, own_subscriptions, quorum, refresh_sequences, retriable, slots, standbys,
+};
 
 /// How long remaining client sessions may take to exit on a target that is already fenced.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,26 +42,8 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the schema snapshot may delay a switchover. It continues in the background after that.
 const SCHEMA_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The primary that accepts writes, ready to be fenced.
-pub(super) struct Source {
-    pub token: FencingToken,
-    pub view: View,
-    pub sessions: Sessions,
-    pub fence: Fence,
-    pub marks: Vec<Statement>,
-    pub schemas: Vec<Schema>,
-    pub unlogged: Vec<Unlogged>,
-    pub options: HandoverOptions,
-    /// Whether changes of roles go through the table `shared`.
-    pub shares: bool,
-    /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
-    /// to the Fence call.
-    pub fenced: Option<(Instant, FenceReply)>,
-    _no_migration: OwnedRwLockReadGuard<()>,
-}
-
 /// The primary of the subscriber, ready to take over.
-pub(super) struct Target {
+pub(in crate::switchover) struct Target {
     pub token: FencingToken,
     pub view: View,
     pub sessions: Sessions,
@@ -99,222 +72,10 @@ pub(super) struct Target {
     _no_migration: OwnedRwLockReadGuard<()>,
 }
 
-pub(super) async fn source(call: &Call, request: ArmSourceRequest) -> Result<(Source, ArmSourceReply)> {
-    let view = View::of(&call.config, request.cluster, request.side)?;
-    let (node, tag) = (view.node(), view.cluster.tag.clone());
-    let no_migration = fence::exclude_migrations(node).await;
-    let sessions = Sessions::open(&view).await?;
-    let session = sessions.any()?;
-    let place = check_primary(&view, session).await?;
-    standbys::wait(&view, &sessions, flushed(session).await?).await?;
-    // Without the lock, which would stop the heartbeat while the participants wait.
-    handover::recover(node, session).await?;
-    let (handover, mut notes) = match &request.handover_options {
-        Some(options) => {
-            let (handover, notes) =
-                handover::prepare_source(&call.primary(&view, &sessions, options)).await?;
-            (Some(handover), notes)
-        }
-        None => (None, Vec::new()),
-    };
-    if node.is_remote() {
-        notes.extend(Box::pin(passwords::test(&call.config.state_dir, &view, session)).await?);
-    }
-    let _held = pgleap_host::fence::hold(node).await;
-    let state = fence::state_by(session).await?;
-    if let Some(operation) = state.operation() {
-        return Err(StepError::new(
-            Code::SourceAlreadyFenced,
-            format!("node {} should accept writes, but is fenced for operation {operation}", node.name),
-        )
-        .with_detail("An earlier switchover attempt has not been aborted yet.")
-        .with_hint("Retry the switchover after that attempt has been aborted."));
-    }
-    if handover.is_none()
-        || view.cluster.has_remote()
-        || !schedulers::running(session).await?.is_some_and(|one| one.can_be_stopped())
-    {
-        check_no_jobs(&view, session).await?;
-    }
-    check_none_prepared(&view, session).await?;
-    if let Some(at) =
-        own_subscriptions::find_all(&view, &sessions).await?.iter().position(|found| found.enabled)
-    {
-        return Err(StepError::new(
-            Code::SourceSubscriptionEnabled,
-            format!(
-                "node {} accepts writes, but its own subscription \"{}\" in database \"{}\" is enabled",
-                node.name,
-                view.subscription(),
-                sessions.0.get(at).map_or("", |database| database.facts.database.as_str())
-            ),
-        )
-        .with_detail("Changes would be replicated in a loop.")
-        .with_hint("Disable the subscription."));
-    }
-    // A worker left from the last switchover would block reverse replication after the decision.
-    workers::end(&view, session, Workers::All, Wait::of(STOP_TIMEOUT)).await?;
-    slots::find_all(&view, &sessions).await?;
-    for database in &sessions.0 {
-        if let Some(tables) = ddl::maintain(&database.session, &tag, true).await? {
-            return Err(retriable(
-                StepError::unspecified(format!(
-                    "could not publish all tables in database \"{}\" of node {}",
-                    database.facts.database, node.name
-                ))
-                .with_detail(format!("These tables are in use: {tables}.")),
-            ));
-        }
-    }
-    // After the decision this cluster is the subscriber, and its databases are read-only by default.
-    subscription_owner::bring_over(node, session, view.subscription()).await?;
-    // One flush writes the marks of all databases to disk, and wakes each walsender only once.
-    let sql = format!(
-        "UPDATE {}.marker SET at = clock_timestamp(), mark = $1 \
-         FROM set_config('synchronous_commit', 'off', true) WHERE side = $2",
-        ident(&tag)
-    );
-    let marks = prepare_all(&view, &sessions, &sql).await?;
-    check_rows(&view, &sessions, &tag).await?;
-    let mut fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
-    let schemas = try_join_all(sessions.0.iter().map(|database| Schema::prepare(&view, database))).await?;
-    let unlogged = try_join_all(sessions.0.iter().map(Unlogged::prepare)).await?;
-    let sequences =
-        schemas.iter().flat_map(|schema| schema.reader.states(&schema.reader.positions)).collect();
-    notes.extend(unfenced_clients(&view, session, &fence).await?);
-    // Prepares the statements that run while clients wait, so that they run quickly then.
-    fence.ready(session).await?;
-    running_transactions::note_before(node, session).await?;
-    // No statement may outlast the pause limit, which cannot cancel a statement. The checks of Seal read WAL,
-    // and take longer the more WAL there is.
-    sessions.limit(Duration::from_millis(request.hold_ms)).await?;
-    let reply = ArmSourceReply {
-        sequences,
-        timeline: place.timeline,
-        system_identifier: place.system_identifier,
-        notes,
-        seals_slots_in_use: true,
-        handover,
-        synchronous: quorum::is_configured(session).await?,
-    };
-    let (token, options) = (call.token.clone(), request.handover_options.unwrap_or_default());
-    // When this node subscribes again, it starts from the other cluster's initial state.
-    globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
-    let shares = Mode::of(session, &tag).await? == Mode::Table;
-    // This leaves less for the pause, and the server has planned the statement.
-    legacy::share(session, &tag, view.row()).await?;
-    Ok((
-        Source {
-            token,
-            view,
-            sessions,
-            fence,
-            marks,
-            schemas,
-            unlogged,
-            options,
-            shares,
-            fenced: None,
-            _no_migration: no_migration,
-        },
-        reply,
-    ))
-}
-
-async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<Statement>> {
-    let prepare = sessions.0.iter().map(|database| async {
-        database.session.prepare(sql).await.with_context(|| {
-            format!(
-                "could not prepare the marker statement in database \"{}\" of node {}",
-                database.facts.database,
-                view.node().name
-            )
-        })
-    });
-    try_join_all(prepare).await
-}
-
-/// Checks that the marker table has both of its rows in every database.
-async fn check_rows(view: &View, sessions: &Sessions, tag: &str) -> Result<()> {
-    let sql = format!("SELECT count(*) FROM {}.marker WHERE side IN ('old', 'new')", ident(tag));
-    for database in &sessions.0 {
-        let row = database.session.query_one(&sql, &[]).await;
-        let context = || format!("could not read the marker in database \"{}\"", database.facts.database);
-        let rows: i64 = row.with_context(context)?.get(0);
-        if rows != 2 {
-            return Err(StepError::new(
-                Code::MarkerInvalid,
-                format!(
-                    "table {tag}.marker in database \"{}\" of node {} has {} instead of one for each cluster",
-                    database.facts.database,
-                    view.node().name,
-                    count(rows, "row", "rows")
-                ),
-            )
-            .with_hint("Cancel the operation, then start it again."));
-        }
-    }
-    Ok(())
-}
-
-/// Refuses if a scheduler inside the server can launch jobs, or if one of its jobs runs. Such a job could
-/// write after the fence, and so could the scheduler when it records the end of a job that the fence has
-/// terminated.
-async fn check_no_jobs(view: &View, session: &pgleap_postgres::sql::Session) -> Result<()> {
-    let node = view.node();
-    if let Some(scheduler) = schedulers::running(session).await? {
-        return Err(StepError::new(
-            Code::SourceSchedulerEnabled,
-            format!("node {} cannot become the subscriber because {scheduler}", node.name),
-        )
-        .with_hint(format!(
-            "Stop the scheduler on that node, wait until no job is running, then retry the switchover. Jobs \
-             may be launched on node {} as soon as it accepts writes.",
-            view.other().node.as_ref().map_or("", |node| node.name.as_str())
-        )));
-    }
-    let all = fence::activity(session).await?;
-    match all.values().find(|row| schedulers::is_job(&row.kind, &row.application)) {
-        None => Ok(()),
-        Some(row) => Err(StepError::new(
-            Code::SourceSchedulerEnabled,
-            format!("a job is still running on node {}", node.name),
-        )
-        .with_detail(format!("The job runs as {}.", row.describe()))
-        .with_hint("Wait until the job has finished, or terminate it. Then retry the switchover.")),
-    }
-}
-
-/// Notes for the operator about clients that the fence does not block.
-async fn unfenced_clients(
-    view: &View,
-    session: &pgleap_postgres::sql::Session,
-    fence: &Fence,
-) -> Result<Vec<String>> {
-    let mut notes = Vec::new();
-    let all = fence::activity(session).await?;
-    for row in all.values() {
-        let server_side = !matches!(row.kind.as_str(), "client backend" | "walsender" | "parallel worker");
-        if server_side && !row.database.is_empty() && !row.may_stay(fence.kept(), &all) {
-            notes.push(format!(
-                "{} on node {} runs inside the server, so a fence cannot block it; it is terminated once \
-                 and must not write afterwards",
-                row.describe(),
-                view.node().name
-            ));
-        }
-    }
-    if !view.node().is_remote() && fence.kept().logins.contains(&view.node().superuser) {
-        notes.push(format!(
-            "the subscriptions of the other cluster connect as superuser {}, so the fence does not block \
-             clients that use this role over the network; create a dedicated replication role",
-            view.node().superuser
-        ));
-    }
-    Ok(notes)
-}
-
-pub(super) async fn target(call: &Call, request: ArmTargetRequest) -> Result<(Target, ArmTargetReply)> {
+pub(in crate::switchover) async fn target(
+    call: &Call,
+    request: ArmTargetRequest,
+) -> Result<(Target, ArmTargetReply)> {
     let view = View::of(&call.config, request.cluster, request.side)?;
     let side = Side::of_message(request.side).ok_or_else(|| missing_field("side"))?;
     let (node, tag) = (view.node(), view.cluster.tag.clone());
@@ -537,7 +298,7 @@ async fn check_tables(target: &mut Target, limit: Duration) -> Result<()> {
 
 /// Returns the positions of the source's slots: up to there this cluster has applied the changes and has them
 /// on its disk.
-pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed> {
+pub(in crate::switchover) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed> {
     let other = target.view.other();
     let slots: Vec<String> = target
         .view
@@ -568,7 +329,7 @@ pub(super) async fn confirmed(target: &Target, nudge: bool) -> Result<Confirmed>
 }
 
 /// How far behind the slowest database is.
-pub(super) struct Confirmed {
+pub(in crate::switchover) struct Confirmed {
     pub current: Lsn,
     pub lowest: Lsn,
     pub slot: String,
