@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgleap_core::apply_health::WAIT_FOR_TABLES;
 use pgleap_core::format::seconds;
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::{Operation, Status as Lifecycle};
@@ -151,9 +152,6 @@ fn problem(missing: &Missing<'_>) -> FollowerProblem {
     let (what, check) = match fact {
         Fact::Sample => (format!("the state of node \"{name}\" is unknown"), "pgleap-agent"),
         Fact::Server => (format!("node \"{name}\" is stopped or does not respond"), "PostgreSQL"),
-        Fact::Lag if unknown.why.contains("resynchronized") => {
-            (format!("the lag of node \"{name}\" is unknown"), "the state of that resynchronization")
-        }
         Fact::Lag => {
             (format!("the lag of node \"{name}\" is unknown"), "the agent's connections to both primaries")
         }
@@ -174,7 +172,11 @@ fn problem(missing: &Missing<'_>) -> FollowerProblem {
         code: Code::StateUnknown.to_string(),
         message: format!("{what}: {}", unknown.why),
         evidence: vec![age],
-        cure: format!("Check {check} on host \"{host}\"."),
+        cure: if *fact == Fact::Lag && unknown.why.contains("resynchronized") {
+            WAIT_FOR_TABLES.to_owned()
+        } else {
+            format!("Check {check} on host \"{host}\".")
+        },
         needs_attention: true,
         ..FollowerProblem::default()
     }

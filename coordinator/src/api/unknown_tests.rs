@@ -99,6 +99,17 @@ fn each_missing_fact_needs_attention_after_the_grace_period() {
 }
 
 #[test]
+fn lag_that_resynchronizations_hide_has_their_hint() {
+    let hints = ["table t is being resynchronized on node n1", "no heartbeat"].map(|reason| {
+        let mut case = Monitored::new();
+        let reply = ObserveReply { lag_bytes: -1, reason: reason.into(), ..healthy() };
+        case.poll(MAX_FACT_AGE.as_secs() + 1, &Ok(reply));
+        case.status(HOUR).problems[0].cure == WAIT_FOR_TABLES
+    });
+    assert_eq!(hints, [true, false]);
+}
+
+#[test]
 fn new_leader_neither_alarms_nor_suggests_a_switchover() {
     let case = Monitored::new();
     let status = case.status(Duration::ZERO);

@@ -9,7 +9,7 @@ use super::{Follower, Kind, Problem, WRITABLE, resync};
 
 const WAIT: &str = "Wait until it has completed.";
 /// A switchover and the repair of a gap need a moment in which no table is being copied.
-const WAIT_FOR_TABLES: &str = "Wait until it has completed. If tables are created faster than they are copied, suspend the application's DDL.";
+pub const WAIT_FOR_TABLES: &str = "Wait until it has completed. If tables are created faster than they are copied, suspend the application's DDL.";
 
 /// The severity decides what the condition blocks, also if its code is of a later release.
 pub fn of_condition(follower: Follower<'_>, condition: &Condition) -> Problem {

@@ -13,7 +13,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ApplyState, ObserveReply};
 use pgleap_proto::{Code, Diagnostic, Lsn};
 
-pub use self::conditions::of_condition;
+pub use self::conditions::{WAIT_FOR_TABLES, of_condition};
 use crate::fleet::TrafficSpec;
 use crate::plan::Side;
 
