@@ -60,6 +60,12 @@ impl Reporter {
         self.send(step_event::Kind::Progress(progress));
     }
 
+    /// Reports what the step is waiting for, with its latest figures.
+    pub fn waiting(&self, message: String) {
+        let latest = self.recent.lock().unwrap_or_else(PoisonError::into_inner).progress.clone();
+        self.publish(Progress { message, ..latest.unwrap_or_default() });
+    }
+
     /// Reports a line that a program printed, or a message of the step itself (source `pgleap`). Masks
     /// secrets in it.
     pub fn log(&self, source: &str, line: impl Into<String>) {

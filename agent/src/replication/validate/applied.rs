@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::units::bytes;
 use pgleap_proto::Lsn;
 use pgleap_proto::agent::SlotPosition;
 use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::report::Reporter;
 use pgleap_system::wait::Wait;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -43,6 +45,8 @@ pub struct SlotWait {
     /// database -> (slot, last confirmed position). Only one task polls at a time, and the others use its
     /// result.
     slots: BTreeMap<String, (String, Mutex<Lsn>)>,
+    /// Shows a wait that takes long.
+    pub report: Reporter,
 }
 
 impl SlotWait {
@@ -50,7 +54,7 @@ impl SlotWait {
     pub fn new(publisher: Arc<Side>, slots: impl IntoIterator<Item = (String, String)>) -> SlotWait {
         let slots =
             slots.into_iter().map(|(database, slot)| (database, (slot, Mutex::new(Lsn::INVALID)))).collect();
-        SlotWait { publisher, slots }
+        SlotWait { publisher, slots, report: Reporter::default() }
     }
 }
 
@@ -68,8 +72,9 @@ impl Applied for SlotWait {
         while *confirmed < lsn {
             let nudge = nudged.is_none_or(|at| at.elapsed() >= NUDGE_INTERVAL);
             let reply = self.publisher.slot_positions(vec![slot.clone()], nudge).await?;
-            if nudge {
-                nudged = Some(Instant::now());
+            if nudge && nudged.replace(Instant::now()).is_some() {
+                let left = bytes(lsn.since(*confirmed));
+                self.report.waiting(format!("{database}: waiting for the subscriber to apply {left} of WAL"));
             }
             let position =
                 usable(reply.slots.into_iter().find(|p| p.slot == *slot), slot, &self.publisher.node.name)?;
@@ -98,7 +103,7 @@ impl Applied for SlotWait {
                         self.publisher.node.name
                     ),
                 )
-                .with_detail("Its apply worker keeps failing, or it is disabled.")
+                .with_detail("Its apply worker keeps failing or losing its connection, or it is disabled.")
                 .with_hint("Fix the replication problem that \"pgleap status\" shows, and retry."));
             }
         }

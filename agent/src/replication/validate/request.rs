@@ -74,8 +74,10 @@ impl Compare<'_> {
         let slots = params.slots.iter().map(|slot| (slot.database.clone(), slot.slot.clone()));
         let or = |given: u32, default: u32| if given == 0 { default } else { given };
         let is_background = progress.is_background;
+        let mut applied = SlotWait::new(publisher.clone(), slots);
+        applied.report = self.report.clone();
         let comparison = Comparison {
-            applied: Arc::new(SlotWait::new(publisher.clone(), slots)),
+            applied: Arc::new(applied),
             publisher,
             subscriber: Arc::new(side(subscriber, Box::new(Local))),
             subscription: Some(params.subscription.clone()),
