@@ -18,7 +18,7 @@ use crate::postgres::Cluster;
 use crate::{Replication, binaries, differing};
 
 /// Runs a migration on the publisher just before each listing of its tables or, with `-- after`, just after it.
-/// The subscriber replays it only when the comparison waits for replication.
+/// The subscriber replays it only when the comparison waits for replication or, with `-- both`, at once.
 #[derive(Clone)]
 struct Deployment {
     clusters: Arc<Replication>,
@@ -32,7 +32,11 @@ impl Source for Deployment {
         let before = Local.tables(request.clone()).await;
         let Some(migration) = self.planned.lock().unwrap().pop_front() else { return before };
         self.clusters.old.sql("app", &migration);
-        self.in_flight.lock().unwrap().push(migration.clone());
+        if migration.ends_with("-- both") {
+            self.clusters.new.sql("app", &migration);
+        } else {
+            self.in_flight.lock().unwrap().push(migration.clone());
+        }
         if migration.ends_with("-- after") { before } else { Local.tables(request).await }
     }
     async fn hash_rows(&self, request: HashRowsRequest) -> Result<HashRowsReply> {
@@ -49,9 +53,14 @@ impl Source for Deployment {
 #[async_trait]
 impl Applied for Deployment {
     async fn reached(&self, database: &str, _: Lsn) -> Result<()> {
-        for migration in self.in_flight.lock().unwrap().drain(..) {
-            self.clusters.new.sql(database, &migration);
-        }
+        let (Deployment { clusters, in_flight, .. }, database) = (self.clone(), database.to_owned());
+        // A migration may wait for the lock of a read that runs in this task.
+        let replay = move || {
+            for migration in in_flight.lock().unwrap().drain(..) {
+                clusters.new.sql(&database, &migration);
+            }
+        };
+        tokio::task::spawn_blocking(replay).await.unwrap();
         Ok(())
     }
 }
@@ -70,6 +79,31 @@ async fn compare_during(clusters: &Arc<Replication>, migrations: impl IntoIterat
     let output = comparison.run(Reporter::default()).await.unwrap();
     deployment.reached("app", Lsn::INVALID).await.unwrap();
     differing(&output).iter().map(|(table, (rows, _))| format!("{table} {rows};")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renaming_hides_no_difference() {
+    let old = Cluster::start("o1", 15, &binaries(15), "wal_level = logical");
+    old.sql("postgres", "CREATE DATABASE app");
+    old.sql("app", "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (LIKE a INCLUDING ALL)");
+    let clusters = Arc::new(Replication::of(old, &binaries(18)));
+    let rename = |from: &str, to: &str| format!("ALTER TABLE {from} RENAME TO {to};");
+    let swap = || [rename("a", "x"), rename("b", "a"), rename("x", "b")].concat();
+    let endless = (0..50).map(|_| swap());
+    let both = "public.a 0;public.b 0;";
+    assert_eq!(compare_during(&clusters, endless.map(|swap| swap + "-- both")).await, both);
+
+    // The names are swapped while the difference is being confirmed.
+    clusters.new.sql("app", "INSERT INTO a VALUES (7)");
+    assert_eq!(compare_during(&clusters, [swap()]).await, "public.b 1;");
+    // The name of an equal table is free for a while, and then passes to the one that differs.
+    let both = |from, to| rename(from, to) + "-- both";
+    let steps = [both("a", "c"), both("c", "d"), both("d", "e"), both("b", "c")];
+    let found = compare_during(&clusters, steps).await;
+    assert!(found.starts_with("public.c "), "{found}");
+    let names = Vec::from_iter(["c".to_owned()].into_iter().chain((1..50).map(|n| format!("w{n}"))));
+    let found = compare_during(&clusters, names.windows(2).map(|pair| rename(&pair[0], &pair[1]))).await;
+    assert!(found.starts_with("public.w"), "{found}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

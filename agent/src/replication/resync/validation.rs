@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_host::state::evidence;
 use pgleap_proto::step::{TableDifference, ValidatedOutput};
-use pgleap_system::error::{Code, Result};
+use pgleap_system::error::{Code, Result, required};
 
 use super::Resync;
+use crate::replication::validate::identity::{self, Identities};
 use crate::replication::validate::record::Progress;
 use crate::replication::validate::request::examples;
 use crate::replication::validate::scope::Scope;
@@ -20,9 +21,6 @@ const TOKENS: &str = "SELECT name, concat(facts ->> 'token', c.oid) FROM {schema
       array_to_string(parse_ident(substring(settings ->> 'table' FROM '^[^0-9].*')), '.')) AS name \
     WHERE tag IN ('RESYNC', 'COMPARE') AND facts ? 'token' AND facts ->> 'relation' IS NOT NULL AND name IS NOT NULL";
 
-const NAMES: &str = "SELECT c.oid, nspname || '.' || relname \
-    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'p')";
-
 /// A database and a table.
 type Name = (String, String);
 
@@ -33,7 +31,7 @@ fn name(difference: &TableDifference) -> Name {
 impl Resync<'_> {
     /// Compares the rows.
     pub async fn validate(&self, progress: Progress) -> Result<ValidatedOutput> {
-        let (mut before, mut old_names) = (self.tokens().await?, self.names().await?);
+        let (mut before, mut earlier) = (self.tokens().await?, self.identities().await?);
         let mut output = self.compare.rows(self.params, progress).await?;
         for _ in 0..MAX_REPETITIONS {
             let differing = BTreeSet::from_iter(output.differing.iter().map(name));
@@ -54,10 +52,13 @@ impl Resync<'_> {
                 break;
             }
             // The table that differed may have been renamed, and another one given its name.
-            let names = self.names().await?;
-            let renamed = old_names.iter().filter(|(_, old)| again.contains(old));
-            again.extend(Vec::from_iter(renamed.filter_map(|(id, _)| names.get(id).cloned())));
-            (before, old_names) = (now, names);
+            let identities = self.identities().await?;
+            for ((database, earlier), current) in earlier.iter().zip(identities.values()) {
+                let mut renamed = Vec::from_iter(identity::renamed(earlier, current));
+                renamed.retain(|(from, ..)| again.contains(&(database.clone(), (*from).to_owned())));
+                again.extend(renamed.into_iter().map(|(_, to, _)| (database.clone(), to.to_owned())));
+            }
+            (before, earlier) = (now, identities);
             let mut params = self.params.clone();
             params.slots.retain(|slot| again.iter().any(|(database, _)| *database == slot.database));
             let scope =
@@ -78,13 +79,10 @@ impl Resync<'_> {
         Ok(output)
     }
 
-    /// The name of each table, by its database and OID.
-    async fn names(&self) -> Result<BTreeMap<(String, u32), Name>> {
-        let mut all = BTreeMap::new();
-        for tasks in self.connect().await? {
-            for row in tasks.query(NAMES, &[]).await? {
-                all.insert((tasks.database.clone(), row.get(0)), (tasks.database.clone(), row.get(1)));
-            }
+    async fn identities(&self) -> Result<BTreeMap<String, Identities>> {
+        let (node, mut all) = (required(&self.params.node, "node")?, BTreeMap::new());
+        for slot in &self.params.slots {
+            all.insert(slot.database.clone(), identity::read(node, &slot.database).await?);
         }
         Ok(all)
     }

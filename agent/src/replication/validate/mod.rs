@@ -15,6 +15,7 @@
 
 pub mod applied;
 pub mod hash;
+pub(super) mod identity;
 pub mod indexes;
 mod job;
 pub mod keyed;

@@ -16,6 +16,7 @@ use pgleap_system::error::{Result, WithContext};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::identity::Identities;
 use super::keyed::Segment;
 use super::scan::Pass;
 use super::scope::Scope;
@@ -48,6 +49,9 @@ pub struct Unfinished {
     /// For the step: identifies the two primaries.
     #[serde(default)]
     primaries: String,
+    /// What the names in this record stand for, by database.
+    #[serde(default)]
+    identities: BTreeMap<String, Identities>,
 }
 
 /// What is left of a table.
@@ -227,6 +231,24 @@ impl Progress {
         if let Some(tables) = self.lock().0.left.get_mut(database) {
             tables.remove(table);
         }
+    }
+
+    /// Records what the names of a database stand for now. Discards the progress of those that stood for another
+    /// table or for none, and returns them.
+    pub(super) fn identify(&self, database: &str, now: &Identities) -> BTreeSet<String> {
+        let state = &mut self.lock().0;
+        let Some(earlier) = state.identities.insert(database.to_owned(), now.clone()) else {
+            return BTreeSet::new();
+        };
+        let names = earlier.keys().chain(now.keys());
+        let changed = BTreeSet::from_iter(names.filter(|name| earlier.get(*name) != now.get(*name)).cloned());
+        for name in &changed {
+            let was_finished = state.finished.get_mut(database).is_some_and(|tables| tables.remove(name));
+            state.tables -= u64::from(was_finished);
+            state.left.get_mut(database).map(|tables| tables.remove(name));
+            state.passes.remove(&table_id((database, name)));
+        }
+        changed
     }
 
     /// Records the result, and ends the comparison.

@@ -23,7 +23,7 @@ use super::pairing::{self, Listed, Pair, Paired, Strategy};
 use super::record::Progress;
 use super::side::Side;
 use super::tally::Tally;
-use super::{keyless, paged, subscription};
+use super::{identity, keyless, paged, subscription};
 
 /// Maximum number of times to read the lists of tables. Tables that are created meanwhile are compared, too.
 const MAX_LISTINGS: usize = 4;
@@ -133,10 +133,25 @@ impl Comparison {
             earlier.into_iter().map(|name| (name, None)).collect();
         let mut extensions = BTreeMap::new();
         let has_gap = self.progress.with_gap.iter().any(|name| name == database);
-        let name = |pair: &Pair| format!("{}.{}", pair.schema, pair.table);
+        let first = identity::read(&self.subscriber.node, database).await?;
+        // The OIDs of the tables that were found equal, under whatever name.
+        let (mut identities, mut equal) = (first.clone(), BTreeSet::new());
         let mut listed = self.list(database).await?;
-        for _ in 0..MAX_LISTINGS {
-            for name in listed.pairs.iter().map(name) {
+        for listing in 0.. {
+            for name in self.progress.identify(database, &identities) {
+                if (identities.contains_key(&name) || listed.pending.contains(&name))
+                    && done.remove(&name).is_some()
+                {
+                    tally.forget(database, &name);
+                }
+            }
+            equal.extend(
+                self.progress.finished(database).iter().filter_map(|name| Some(identities.get(name)?.oid)),
+            );
+            if listing == MAX_LISTINGS {
+                break;
+            }
+            for name in listed.pairs.iter().map(name_of) {
                 if done.get(&name).and_then(Option::as_ref).is_some_and(was_altered) {
                     done.remove(&name);
                     self.progress.forget((database, &name));
@@ -144,7 +159,7 @@ impl Comparison {
                 }
             }
             let todo: Vec<Pair> =
-                listed.pairs.iter().filter(|pair| !done.contains_key(&name(pair))).cloned().collect();
+                listed.pairs.iter().filter(|pair| !done.contains_key(&name_of(pair))).cloned().collect();
             if todo.is_empty() && listed.pending.is_empty() {
                 break;
             }
@@ -153,48 +168,43 @@ impl Comparison {
                 tally.note(note);
             }
             extensions.extend(
-                todo.iter().filter(|p| !p.extension.is_empty()).map(|p| (name(p), p.extension.clone())),
+                todo.iter().filter(|p| !p.extension.is_empty()).map(|p| (name_of(p), p.extension.clone())),
             );
-            let names: Vec<String> = todo.iter().map(name).collect();
+            let names: Vec<String> = todo.iter().map(name_of).collect();
             let mut failed = self.tables(database, (todo, listed.row_text), tally).await?;
             done.extend(names.into_iter().map(|name| (name.clone(), failed.remove(&name))));
+            identities = identity::read(&self.subscriber.node, database).await?;
             listed = self.list(database).await?;
         }
         let mut late = listed.pairs.clone();
-        late.retain(|pair| !done.contains_key(&name(pair)));
+        late.retain(|pair| !done.contains_key(&name_of(pair)));
         if has_gap {
             tally.expect(late.len(), late.iter().map(|pair| self.rows_to_compare(pair)).sum());
+            done.extend(late.iter().map(|pair| (name_of(pair), None)));
             let late = (std::mem::take(&mut late), listed.row_text);
             for (name, error) in self.tables(database, late, tally).await? {
                 tally.differs(database, &name, 0, Some(format!("could not be compared: {error}")));
             }
         }
         let pending = listed.pending.iter().filter(|name| !done.contains_key(*name)).cloned();
-        for name in late.iter().map(name).chain(pending) {
+        let mut late = BTreeSet::from_iter(late.iter().map(name_of).chain(pending));
+        let scope = self.progress.scope();
+        for (earlier, name, oid) in identity::renamed(&first, &identities) {
+            let is_compared = equal.contains(&oid) || done.contains_key(name);
+            if !is_compared && scope.has_rows_of(earlier) && scope.has_rows_of(name) {
+                late.remove(name);
+                tally.expect(1, 0.0);
+                tally.finished(&format!("{database}: {name}"));
+                let reason = "could not be compared, because it keeps being renamed".to_owned();
+                tally.differs(database, name, 0, Some(Code::TablesNotCompared.annotate(reason)));
+            }
+        }
+        for name in late {
             tally.note(format!(
                 "{database}: {name}: not compared, because it appeared at the end of the comparison"
             ));
         }
-        // The last lists count, because a table may have appeared or disappeared on both clusters meanwhile.
-        let there: BTreeSet<String> = listed.pairs.iter().map(name).collect();
-        for (name, what) in &listed.differences {
-            tally.differs(database, name, 0, Some(what.clone()));
-        }
-        let differ: BTreeSet<&String> = listed.differences.iter().map(|(name, _)| name).collect();
-        for (name, error) in done {
-            let gone = !there.contains(&name) && !differ.contains(&name) && !listed.pending.contains(&name);
-            match error {
-                _ if gone => {
-                    tally.demote_to_note(database, &name, "but the table was dropped in both clusters");
-                    tally.note(format!("{database}: {name}: dropped in both clusters during the comparison"));
-                }
-                Some(error) if there.contains(&name) || listed.pending.contains(&name) => {
-                    let notice = Code::TablesNotCompared.annotate(format!("could not be compared: {error}"));
-                    tally.differs(database, &name, 0, Some(notice));
-                }
-                _ => {}
-            }
-        }
+        conclude(database, &listed, done, tally);
         if has_gap {
             return Ok(());
         }
@@ -323,7 +333,7 @@ impl Comparison {
         let mut without_key: BTreeMap<String, Pair> = BTreeMap::new();
         let is_sample = !self.progress.scope().is_without_sample();
         for pair in pairs {
-            let name = format!("{}.{}", pair.schema, pair.table);
+            let name = name_of(&pair);
             if !pair.suits_pages(is_sample) || self.progress.left(database, &name).is_some() {
                 units.extend(self.units(job(pair)));
                 continue;
@@ -423,6 +433,33 @@ impl Comparison {
             disordered: disordered.clone(),
         };
         segments.into_iter().map(unit).collect()
+    }
+}
+
+fn name_of(pair: &Pair) -> String {
+    format!("{}.{}", pair.schema, pair.table)
+}
+
+/// The last lists count, because a table may have appeared or disappeared on both clusters meanwhile.
+fn conclude(database: &str, listed: &Paired, done: BTreeMap<String, Option<StepError>>, tally: &Tally) {
+    let there: BTreeSet<String> = listed.pairs.iter().map(name_of).collect();
+    for (name, what) in &listed.differences {
+        tally.differs(database, name, 0, Some(what.clone()));
+    }
+    let differ: BTreeSet<&String> = listed.differences.iter().map(|(name, _)| name).collect();
+    for (name, error) in done {
+        let gone = !there.contains(&name) && !differ.contains(&name) && !listed.pending.contains(&name);
+        match error {
+            _ if gone => {
+                tally.demote_to_note(database, &name, "but the table was dropped or renamed");
+                tally.note(format!("{database}: {name}: dropped or renamed during the comparison"));
+            }
+            Some(error) if there.contains(&name) || listed.pending.contains(&name) => {
+                let notice = Code::TablesNotCompared.annotate(format!("could not be compared: {error}"));
+                tally.differs(database, &name, 0, Some(notice));
+            }
+            _ => {}
+        }
     }
 }
 

@@ -32,6 +32,17 @@ impl Scope {
         self.tables.is_empty() || self.tables.iter().any(|pattern| names(pattern, facts))
     }
 
+    /// Whether rows of the table `schema.table` are compared, if it is no partition.
+    pub fn has_rows_of(&self, name: &str) -> bool {
+        let (schema, table) = name.split_once('.').unwrap_or_default();
+        !self.skips_rows
+            && self.includes(&TableFacts {
+                schema: schema.into(),
+                table: table.into(),
+                ..TableFacts::default()
+            })
+    }
+
     /// The first pattern that none of these tables matches.
     pub fn unmatched<'s>(&'s self, tables: &[TableFacts]) -> Option<&'s String> {
         self.tables.iter().find(|pattern| !tables.iter().any(|facts| names(pattern, facts)))
