@@ -10,7 +10,7 @@ use pgleap_proto::node::{Conninfo, Node};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 
-use super::sql::{Session, literal};
+use super::sql::{Session, ident, literal};
 use super::subscriptions::readable;
 use super::upstream;
 
@@ -56,14 +56,28 @@ pub async fn subscribed(session: &Session, subscription: &str) -> Result<Subscri
 }
 
 /// The [`differences`] between the tables of the session's database and those of its subscription. Both lists are of
-/// the same moment, since the subscription's worker may be creating a table.
+/// the same moment, since the subscription's worker may be creating a table. Tables that are being resynchronized are
+/// left out, because that adds them.
 pub async fn own_differences(session: &Session, subscription: &str) -> Result<BTreeSet<String>> {
     let context = || "could not list tables";
+    let schema = statements::schema_of(subscription);
+    let has_tasks = super::ddl::is_trusted(session, schema).await?;
     session.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ").await.with_context(context)?;
     let rows = session.query(statements::PUBLISHABLE, &[]).await.with_context(context)?;
     let mut own: Vec<(String, String)> = rows.iter().map(|row| (row.get(1), row.get(2))).collect();
     own.retain(|(schema, _)| !(session.uses_pglogical() && schema == "pglogical"));
-    let subscribed = subscribed(session, subscription).await?;
+    let mut subscribed = subscribed(session, subscription).await?;
+    if has_tasks {
+        let sql = format!(
+            "SELECT nspname::text, relname::text FROM {}.tasks() JOIN pg_class c ON c.oid = relation \
+             JOIN pg_namespace n ON n.oid = relnamespace WHERE step IN ('stale', 'copying')",
+            ident(schema)
+        );
+        let rows = session.query(&sql, &[]).await.with_context(context)?;
+        let incomplete = BTreeSet::from_iter(rows.iter().map(|row| (row.get(0), row.get(1))));
+        own.retain(|table| !incomplete.contains(table));
+        subscribed.retain(|table, _| !incomplete.contains(table));
+    }
     session.batch_execute("COMMIT").await.with_context(context)?;
     Ok(differences(&own, &subscribed))
 }
