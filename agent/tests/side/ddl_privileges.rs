@@ -11,8 +11,8 @@ use crate::replay::run_strictly;
 use crate::scenario;
 
 #[test]
-fn ordinary_role_can_neither_call_nor_write_anything() {
-    scenario("ddl_privileges::ordinary_role_can_neither_call_nor_write_anything", async || {
+fn ordinary_role_can_write_nothing_and_call_only_the_sandbox() {
+    scenario("ddl_privileges::ordinary_role_can_write_nothing_and_call_only_the_sandbox", async || {
         let generous = ["TABLES", "FUNCTIONS", "SCHEMAS"]
             .map(|kind| format!("ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO client;"));
         let schema = format!("{SCHEMA} {} GRANT pg_write_all_data TO client;", generous.concat());
@@ -22,7 +22,13 @@ fn ordinary_role_can_neither_call_nor_write_anything() {
              UNION ALL SELECT relname FROM pg_class WHERE relnamespace = '{TAG}'::regnamespace AND relkind = 'r' AND has_table_privilege('client', oid, 'TRIGGER') \
              UNION ALL SELECT 'CREATE' WHERE has_schema_privilege('client', '{TAG}', 'CREATE')"
         );
-        assert_eq!(pair.old.sql("app", &granted), "");
+        let granted = pair.old.sql("app", &format!("{granted} ORDER BY 1"));
+        assert_eq!(granted, "execute_statement\nsandbox_predicate\n");
+        let escalates = format!(
+            "SELECT proname FROM pg_proc WHERE pronamespace = '{TAG}'::regnamespace AND prosecdef \
+             AND has_function_privilege('client', oid, 'EXECUTE')"
+        );
+        assert_eq!(pair.old.sql("app", &escalates), "");
 
         let client = connect(&pair.old.node, "app").await.unwrap();
         let tables = format!(
@@ -36,6 +42,32 @@ fn ordinary_role_can_neither_call_nor_write_anything() {
                 assert_eq!(error.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE), "{statement}: {error:?}");
             }
         }
+    });
+}
+
+#[test]
+fn sandbox_leaks_no_plans_and_survives_revoked_privileges() {
+    scenario("ddl_privileges::sandbox_leaks_no_plans_and_survives_revoked_privileges", async || {
+        let pair = Pair::new(15, 18).await;
+        let revoke = format!(
+            "REVOKE ALL ON SCHEMA {TAG} FROM PUBLIC; REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {TAG} FROM PUBLIC"
+        );
+        run_locally(&pair, Side::New, &format!("SET pgleap.local = internal; {revoke}"));
+        let session = pgleap_postgres::sql::connect(&pair.new.node, "app").await.unwrap();
+        let own = "SET default_transaction_read_only = off; SET pgleap.local = internal";
+        session.batch_execute(own).await.unwrap();
+        let mut plans = Vec::new();
+        for _ in 0..2 {
+            for _ in 0..20 {
+                session
+                    .batch_execute(&format!("SELECT {TAG}.run_as('client', 'SELECT 1', '{{}}')"))
+                    .await
+                    .unwrap();
+            }
+            let count = "SELECT count(*) FROM pg_backend_memory_contexts WHERE name = 'CachedPlanSource'";
+            plans.push(session.query_one(count, &[]).await.unwrap().get::<_, i64>(0));
+        }
+        assert_eq!(plans[0], plans[1]);
     });
 }
 

@@ -441,6 +441,39 @@ fn recreated_table_with_forced_row_security_is_replicated_after_a_rollback() {
 }
 
 #[test]
+fn owner_without_usage_is_named_before_the_table_is_emptied() {
+    scenario("resync::owner_without_usage_is_named_before_the_table_is_emptied", async || {
+        let pair = pair().await;
+        let create = "CREATE SCHEMA s; CREATE TABLE s.m (id int PRIMARY KEY); INSERT INTO s.m VALUES (1); \
+            ALTER TABLE s.m OWNER TO client; GRANT USAGE ON SCHEMA s TO follower";
+        pair.old.sql("app", create);
+        arrived(&pair, Side::Old, "the table");
+        let fix = "GRANT USAGE ON SCHEMA s TO client";
+        let error = resync(&pair, Side::New, &["s.m"]).await.unwrap_err();
+        assert!(error.evidence.concat().contains(fix), "{error:?}");
+        assert_eq!(pair.new.sql("app", "TABLE s.m"), "1\n");
+        pair.old.sql("app", fix);
+        assert_eq!(resync(&pair, Side::New, &["s.m"]).await.unwrap().rows, 1);
+    });
+}
+
+#[test]
+fn only_a_stale_table_may_be_missing_from_the_subscription() {
+    scenario("resync::only_a_stale_table_may_be_missing_from_the_subscription", async || {
+        let pair = pair().await;
+        pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); CREATE TABLE lost (id int PRIMARY KEY)");
+        arrived(&pair, Side::Old, "the tables");
+        begin(&pair, "m").await;
+        run_locally(&pair, Side::New, "DELETE FROM pg_subscription_rel WHERE srrelid = 'lost'::regclass");
+        let session = pgleap_postgres::sql::connect(&pair.new.node, "app").await.unwrap();
+        let found = pgleap_postgres::relations::own_differences(&session, TAG).await.unwrap();
+        assert_eq!(Vec::from_iter(found.iter().filter_map(|one| one.split(':').next())), ["public.lost"]);
+        // As for a table that is dropped just after it was looked up.
+        run_locally(&pair, Side::New, &format!(r#"SELECT {TAG}.add_columns(4000000000, '["id"]')"#));
+    });
+}
+
+#[test]
 fn forced_row_security_is_named_and_each_attempt_has_two_events() {
     scenario("resync::forced_row_security_is_named_and_each_attempt_has_two_events", async || {
         let pair = pair().await;

@@ -1,4 +1,4 @@
--- Lets only superusers write pgleap's tables and call its functions.
+-- Lets only superusers write pgleap's tables and call its functions, except those of the sandbox.
 
 -- pg_write_all_data needs no privilege on a table, so a trigger refuses.
 DO $$
@@ -34,6 +34,7 @@ BEGIN
   ) LOOP
     EXECUTE statement;
   END LOOP;
+  PERFORM {schema}.share_sandbox();
   -- ALTER TABLE would refuse, because the migration runs within an INSERT into one of the tables.
   PERFORM {schema}.set_trigger_mode(array_agg(oid), 'A')
   FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';

@@ -166,6 +166,8 @@ BEGIN
       LEFT JOIN pg_attribute ON attrelid = of_table AND attname = name::name
     WHERE attname IS NULL OR @attgenerated(pg_attribute) <> ''
   ) LOOP
+    -- It may have been dropped since the publisher listed it.
+    EXIT WHEN NOT EXISTS (SELECT FROM pg_class WHERE oid = root);
     IF NOT {schema}.is_stale(root) THEN PERFORM {schema}.make_stale(root); END IF;
     EXECUTE format('ALTER TABLE %s %s', root, action);
   END LOOP;
@@ -284,6 +286,22 @@ BEGIN
     CASE WHEN everything THEN 'SET quote_all_identifiers = on' ELSE 'RESET quote_all_identifiers' END);
 END $$;
 
+-- From version 16 on, a table synchronization worker looks its table up as the owner.
+CREATE FUNCTION {schema}.refuse_without_usage(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  fix text := (
+    SELECT string_agg(
+      DISTINCT format('GRANT USAGE ON SCHEMA %s TO %s', relnamespace::regnamespace, relowner::regrole), '; ')
+    FROM {schema}.tasks() JOIN pg_class c ON c.oid = relation
+    WHERE relation = ANY (tables) AND facts ->> 'load' IS DISTINCT FROM 'due' AND {schema}.is_copying(relation)
+      AND NOT has_schema_privilege(relowner, relnamespace, 'USAGE')
+  );
+BEGIN
+  IF fix IS NULL OR {schema}.major() < 16 THEN RETURN; END IF;
+  RAISE 'PostgreSQL % copies a table as its owner, who cannot use its schema; on the publisher, run %',
+    {schema}.major(), fix;
+END $$;
+
 -- The publisher's answer to a request of `due_tasks`.
 CREATE FUNCTION {schema}.receive_definition(answer jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -359,12 +377,15 @@ BEGIN
     PERFORM {schema}.quote_in_copies(true)
     FROM jsonb_array_elements_text(answer -> 'keywords') AS word
     WHERE quote_ident(word) = word LIMIT 1;
-    IF {schema}.is_restricted() THEN RETURN; END IF;
-    -- In this state, the worker first drops a slot that an earlier copy has left.
-    UPDATE pg_subscription_rel SET srsubstate = 'd', srsublsn = coalesce(srsublsn, '0/0')
-    FROM jsonb_array_elements(tables) AS d
-    WHERE srsubid = {schema}.subscription() AND srrelid = {schema}.relation(d -> 'name') AND d -> 'published' = 'true';
-    PERFORM {schema}.plan_loads(ids, answer -> 'large');
+    IF NOT {schema}.is_restricted() THEN
+      -- In this state, the worker first drops a slot that an earlier copy has left.
+      UPDATE pg_subscription_rel SET srsubstate = 'd', srsublsn = coalesce(srsublsn, '0/0')
+      FROM jsonb_array_elements(tables) AS d
+      WHERE srsubid = {schema}.subscription() AND srrelid = {schema}.relation(d -> 'name')
+        AND d -> 'published' = 'true';
+      PERFORM {schema}.plan_loads(ids, answer -> 'large');
+    END IF;
+    PERFORM {schema}.refuse_without_usage(ids);
   EXCEPTION WHEN OTHERS THEN
     IF {schema}.is_transient(SQLSTATE) THEN RAISE; END IF;
     GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;

@@ -5,6 +5,33 @@
 -- after it. ANALYZE evaluates an index predicate in one, as the table's owner. So the sandbox is a temporary table of
 -- the role with one row and a partial index, whose predicate executes the statement.
 
+-- These two functions have only their caller's privileges. They are permanent, because a session never frees the plans
+-- of a dropped function, and every invalidation has to visit them.
+CREATE FUNCTION {schema}.execute_statement() RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  statement text := current_setting('pgleap.statement');
+  batch text := current_setting('pgleap.batch', true);
+BEGIN
+  IF statement = '' THEN RETURN false; END IF;
+  PERFORM set_config(key, value, true)
+  FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb)
+  WHERE current_setting(key, true) <> value;
+  EXECUTE statement USING batch;
+  RETURN false;
+END $$;
+
+-- The predicate of an index has to be immutable.
+CREATE FUNCTION {schema}.sandbox_predicate(int) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+  RETURN {schema}.execute_statement();
+END $$;
+
+CREATE FUNCTION {schema}.share_sandbox() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  GRANT USAGE ON SCHEMA {schema} TO PUBLIC;
+  GRANT EXECUTE ON FUNCTION {schema}.execute_statement(), {schema}.sandbox_predicate(int) TO PUBLIC;
+END $$;
+
 CREATE FUNCTION {schema}.close_sandbox() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
   IF pg_my_temp_schema() <> 0 THEN DISCARD TEMP; END IF;
@@ -19,22 +46,12 @@ BEGIN
   PERFORM {schema}.mute_event_triggers(), {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
   CREATE TEMPORARY TABLE pgleap_sandbox (one int) WITH (autovacuum_enabled = off) ON COMMIT DROP;
   ALTER TABLE pg_temp.pgleap_sandbox ALTER one SET STATISTICS 0;
-  -- The type of its argument makes the function disappear with the table.
-  CREATE FUNCTION pg_temp.pgleap_execute(pg_temp.pgleap_sandbox) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $body$
-  DECLARE
-    statement text := current_setting('pgleap.statement');
-    batch text := current_setting('pgleap.batch', true);
-  BEGIN
-    IF statement = '' THEN RETURN false; END IF;
-    PERFORM set_config(key, value, true)
-    FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb)
-    WHERE current_setting(key, true) <> value;
-    EXECUTE statement USING batch;
-    RETURN false;
-  END $body$;
-  GRANT EXECUTE ON FUNCTION pg_temp.pgleap_execute TO PUBLIC;
-  CREATE INDEX ON pg_temp.pgleap_sandbox (one) WHERE pg_temp.pgleap_execute(pgleap_sandbox);
-  ALTER FUNCTION pg_temp.pgleap_execute VOLATILE;
+  -- A script may have revoked everything from PUBLIC in every schema.
+  PERFORM {schema}.share_sandbox()
+  WHERE NOT (has_schema_privilege('public', '{schema}'::regnamespace, 'USAGE')
+    AND has_function_privilege('public', '{schema}.execute_statement'::regproc, 'EXECUTE')
+    AND has_function_privilege('public', '{schema}.sandbox_predicate'::regproc, 'EXECUTE'));
+  CREATE INDEX ON pg_temp.pgleap_sandbox (one) WHERE {schema}.sandbox_predicate(one);
   INSERT INTO pg_temp.pgleap_sandbox VALUES (1);
   PERFORM {schema}.give('TABLE pg_temp.pgleap_sandbox', 'pg_temp', role);
   IF {schema}.is_restricted() THEN RETURN; END IF;
@@ -54,7 +71,7 @@ BEGIN
   PERFORM set_config('pgleap.statement', '', true), set_config('pgleap.batch', '', true);
   -- Temporary tables are forbidden in there, but a temporary type could hide another one from later statements.
   IF EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()
-      AND classid <> 'pg_class'::regclass HAVING count(*) > 1) THEN
+      AND classid <> 'pg_class'::regclass) THEN
     PERFORM {schema}.close_sandbox();
   END IF;
 END $$;

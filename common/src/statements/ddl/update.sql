@@ -36,5 +36,6 @@ BEGIN
         CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END), '')
       FROM aclexplode(one.acl) WHERE grantee <> one.proowner), '');
   END LOOP;
+  PERFORM {schema}.share_sandbox();
   EXECUTE current_setting('pgleap.enable_event_triggers');
 END $$;
