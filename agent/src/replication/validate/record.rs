@@ -79,6 +79,33 @@ struct Completed {
     /// the record.
     #[serde(default)]
     unresolved: Option<BTreeSet<(String, String)>>,
+    /// The database, name and OID of those that the subscriber had.
+    #[serde(default)]
+    oids: Vec<(String, String, u32)>,
+}
+
+impl Completed {
+    /// Gives the unresolved tables their current names, and forgets those that were dropped.
+    fn follow(&mut self, identities: &BTreeMap<String, Identities>) {
+        let Some(unresolved) = &mut self.unresolved else { return };
+        for (database, tables) in identities {
+            let names = BTreeMap::from_iter(tables.iter().map(|(name, identity)| (identity.oid, name)));
+            let mut current = Vec::new();
+            for (_, name, oid) in self.oids.extract_if(.., |(of, ..)| of == database) {
+                if unresolved.remove(&(database.clone(), name.clone())) {
+                    // A resynchronization may have recreated it.
+                    current.extend(
+                        names.get(&oid).copied().or(tables.get_key_value(&name).map(|found| found.0)),
+                    );
+                }
+            }
+            unresolved.extend(current.into_iter().map(|name| (database.clone(), name.clone())));
+            let known = unresolved.iter().filter(|(of, _)| of == database);
+            self.oids.extend(
+                known.filter_map(|(of, name)| Some((of.clone(), name.clone(), tables.get(name)?.oid))),
+            );
+        }
+    }
 }
 
 impl Record for Completed {
@@ -254,7 +281,7 @@ impl Progress {
     /// Records the result, and ends the comparison.
     pub fn end(&self, output: &ValidatedOutput) -> Result<()> {
         let Some((state_dir, operation)) = &self.place else { return Ok(()) };
-        let Unfinished { scope, finished, .. } = self.lock().0.clone();
+        let Unfinished { scope, finished, identities, .. } = self.lock().0.clone();
         let is_whole = scope.text().is_empty();
         // Only a comparison of all its rows clears a table that differed.
         let is_cleared = |(database, table): &(String, String)| {
@@ -264,6 +291,7 @@ impl Progress {
         };
         let remaining = |name: &str| {
             let mut earlier = records::load::<Completed>(state_dir, operation, name).ok()??;
+            earlier.follow(&identities);
             earlier.unresolved.as_mut()?.retain(|table| !is_cleared(table));
             Some(earlier)
         };
@@ -273,16 +301,19 @@ impl Progress {
             false => part,
             true => sample,
         };
-        let mut unresolved = remaining(name).and_then(|earlier| earlier.unresolved).unwrap_or_default();
+        let (mut unresolved, oids) =
+            remaining(name).and_then(|earlier| Some((earlier.unresolved?, earlier.oids))).unwrap_or_default();
         unresolved.extend(output.differing.iter().map(|one| (one.database.clone(), one.table.clone())));
-        let ended = Completed {
+        let mut ended = Completed {
             at: now(),
             tables: output.tables,
             rows: output.rows,
             differing: output.differing.len() as u64,
             scope: scope.text(),
             unresolved: Some(unresolved),
+            oids,
         };
+        ended.follow(&identities);
         records::save(state_dir, operation, name, &ended)?;
         for other in RESULTS.into_iter().filter(|other| *other != name) {
             if let Some(earlier) = remaining(other) {
@@ -333,7 +364,7 @@ pub fn latest(state_dir: &Path, operation: &str) -> Vec<Comparison> {
     let now = now();
     let read =
         RESULTS.iter().filter_map(|name| records::load::<Completed>(state_dir, operation, name).ok()?);
-    let comparison = |Completed { at, tables, rows, differing, scope, unresolved }| Comparison {
+    let comparison = |Completed { at, tables, rows, differing, scope, unresolved, .. }| Comparison {
         seconds_ago: now.saturating_sub(at),
         tables,
         rows,
@@ -452,6 +483,33 @@ mod tests {
         assert_eq!((results.len(), results[0].rows, results[0].scope.as_str()), (1, 90, "tables a*"));
         forget(at, "op-1").unwrap();
         assert!(latest(at, "op-1").is_empty());
+    }
+
+    #[test]
+    fn an_unresolved_table_is_followed_to_its_new_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let compare = |tables: &[(&str, u32)], table: &str, is_equal: bool| {
+            let scope = Scope { tables: vec![table.into()], ..Scope::default() };
+            let progress = Progress::begin(directory.path(), "op-1", scope);
+            let identity =
+                |oid| serde_json::from_value(serde_json::json!({"oid": oid, "version": 1})).unwrap();
+            progress
+                .identify("d", &tables.iter().map(|&(name, oid)| (name.to_owned(), identity(oid))).collect());
+            let mut output = ValidatedOutput::default();
+            if is_equal {
+                progress.table(("d", table), 1).unwrap();
+            } else {
+                let (database, table) = ("d".into(), table.into());
+                output.differing.push(TableDifference { database, table, ..Default::default() });
+            }
+            progress.end(&output).unwrap();
+            latest(directory.path(), "op-1").remove(0).unresolved_tables
+        };
+        assert_eq!(compare(&[("a", 1), ("b", 2)], "a", false), ["d: a"]);
+        assert_eq!(compare(&[("a", 2), ("b", 1)], "a", true), ["d: b"], "swapped");
+        assert_eq!(compare(&[("a", 2), ("b", 3)], "a", true), ["d: b"], "recreated");
+        assert_eq!(compare(&[("a", 2)], "missing", false), ["d: missing"], "dropped");
+        assert_eq!(compare(&[("a", 2)], "a", true), ["d: missing"]);
     }
 
     #[test]
