@@ -6,10 +6,16 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 use pgleap_host::state::journal::{Journal, JournalError};
 use pgleap_system::config::AgentConfig;
+
+/// How long to wait for the journal's lock. If an agent is killed while it starts a program, the child process holds
+/// that lock until it calls `exec`.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why the agent cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -82,8 +88,24 @@ pub fn prepare(config: AgentConfig) -> Result<Ready, StartError> {
     pgleap_system::durable::private_directory(state_dir)
         .map_err(|source| StartError::Directory { path: state_dir.clone(), source })?;
     private(state_dir, "chmod 700")?;
-    let journal = Arc::new(Journal::open(state_dir)?);
+    let journal = Arc::new(when_unlocked(LOCK_TIMEOUT, || Journal::open(state_dir))?);
     Ok(Ready { config: Arc::new(config), identity, journal })
+}
+
+#[expect(clippy::disallowed_methods, reason = "redb cannot wait for its lock, and no runtime exists yet")]
+fn when_unlocked(
+    limit: Duration,
+    mut open: impl FnMut() -> Result<Journal, JournalError>,
+) -> Result<Journal, JournalError> {
+    let started = Instant::now();
+    loop {
+        match open() {
+            Err(JournalError::InUse(_)) if started.elapsed() < limit => {
+                std::thread::sleep(LOCK_POLL_INTERVAL)
+            }
+            result => return result,
+        }
+    }
 }
 
 /// The agent's certificate, if it is the right one and no other user can read its key.
@@ -167,4 +189,23 @@ fn private(path: &Path, chmod: &str) -> Result<(), StartError> {
         return refuse(problem, format!("Run \"{chmod} {}\".", path.display()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waits_for_a_lock_that_is_about_to_be_released() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || Journal::open(directory.path());
+        let mut holder = Some(open().unwrap());
+        assert!(matches!(when_unlocked(Duration::ZERO, open), Err(JournalError::InUse(_))));
+        let released_after_first_attempt = || {
+            let result = open();
+            drop(holder.take());
+            result
+        };
+        when_unlocked(LOCK_TIMEOUT, released_after_first_attempt).unwrap();
+    }
 }
