@@ -8,7 +8,7 @@ use crate::client::connect;
 use crate::ddl::{arrived, run_locally};
 use crate::pair::{DATABASES, Pair, SCHEMA, TAG, other, server};
 use crate::replay::run_strictly;
-use crate::scenario;
+use crate::{resync, scenario};
 
 #[test]
 fn ordinary_role_can_write_nothing_and_call_only_the_sandbox() {
@@ -68,6 +68,24 @@ fn sandbox_leaks_no_plans_and_survives_revoked_privileges() {
             plans.push(session.query_one(count, &[]).await.unwrap().get::<_, i64>(0));
         }
         assert_eq!(plans[0], plans[1]);
+    });
+}
+
+/// A superuser owns the function, but it runs whatever a setting says.
+#[test]
+fn partitioning_that_calls_the_sandbox_is_not_trusted() {
+    scenario("ddl_privileges::partitioning_that_calls_the_sandbox_is_not_trusted", async || {
+        let pair = resync::pair().await;
+        let create = format!(
+            "SET ROLE client; CREATE TABLE m (id int) PARTITION BY LIST ({TAG}.sandbox_predicate(id)); \
+             CREATE TABLE m1 PARTITION OF m (PRIMARY KEY (id)) DEFAULT"
+        );
+        pair.old.sql("app", &format!("GRANT CREATE ON SCHEMA public TO client; {create}"));
+        arrived(&pair, Side::Old, "the tables");
+        run_locally(&pair, Side::New, "DROP TABLE m1");
+        let error = resync::resync(&pair, Side::New, &["m"]).await.unwrap_err();
+        let refusal = format!("would run function {TAG}.sandbox_predicate(integer) as superuser");
+        assert!(error.evidence.concat().contains(&refusal), "{error:?}");
     });
 }
 

@@ -64,7 +64,10 @@ BEGIN
       WHERE has_mixed_owners
     ) AS used
     JOIN pg_roles ON rolname = {schema}.owner(of_class, id)
-  WHERE NOT rolsuper LIMIT 1;
+  -- The functions of the sandbox belong to a superuser, but run any statement.
+  WHERE NOT rolsuper
+    OR of_class = 'pg_proc'::regclass AND id IN (SELECT oid FROM pg_proc WHERE pronamespace = '{schema}'::regnamespace)
+  LIMIT 1;
   IF FOUND THEN
     RAISE 'its partitioning would run % as superuser; if you trust it, make a superuser its owner on the publisher%',
       object, CASE WHEN has_mixed_owners THEN ', or give the partitions the owner of their parent' ELSE '' END;
