@@ -300,7 +300,7 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let message = format!("{name} is still applying earlier changes of the {writer} cluster");
         let evidence = vec![format!("all changes older than {} s have been applied", lag.as_secs())];
         let hint = "Wait until it has caught up. Changing many rows of a table with REPLICA IDENTITY FULL takes \
-                    a long time to apply.";
+                    a long time to apply, and so do many DDL statements.";
         found.push(problem(Kind::Slow, Code::SubscriberLagging, message, evidence, hint.to_owned()));
     }
     for conflict in &state.conflicts {
