@@ -29,8 +29,7 @@ impl Api {
         let state = self.raft.read().await.map_err(refused)?.state;
         let before = match &state.fleet {
             None => FleetSpec::default(),
-            // A file of an older pgleap that this one cannot read counts as empty: everything in the new one
-            // is new.
+            // An active file that a rule rejects counts as empty: everything in the new one is new.
             Some(fleet) => parse(&fleet.toml, "the active fleet file").unwrap_or_default(),
         };
         let changes = Vec::from_iter(
@@ -80,7 +79,7 @@ impl Api {
 
     async fn agent_status(&self, host: String, address: String) -> AgentStatus {
         let hello = async {
-            let mut client = self.agents.client(&host, &address).await.map_err(|e| e.cause)?;
+            let mut client = self.agents.client(&host, &address).await.map_err(|e| e.cause.to_string())?;
             let reply = client.hello(HelloRequest { known: None, offers: true }).await.map_err(|status| {
                 self.agents.forget(&host, &address);
                 explain_status(&status)

@@ -65,8 +65,8 @@ impl AdmissionTask {
             let reason = error.with_hint(hint).into();
             Some(Ok(Command::NotReady { operation: id.clone(), reason, evidence }))
         };
-        // The active file cannot lose the cluster while the operation is queued, but a newer pgleap may
-        // reject or read the file differently.
+        // The active file cannot lose the cluster while the operation is queued, but the file may be
+        // older than a rule that rejects it.
         let spec = state.fleet.as_ref().map(|file| fleet::parse_cached(&file.toml));
         let fleet = match &spec {
             Some(Ok(spec)) => Some(spec),
@@ -88,6 +88,9 @@ impl AdmissionTask {
         };
         let owners = state.owners(fleet);
         let facts = self.context.agents.facts(cluster).await;
+        if let Some(error) = facts.mismatches.values().next() {
+            return Some(Err(error.clone().context("cannot start the queued operation")));
+        }
         if let Some((host, why)) = facts.unreachable.first_key_value() {
             let message = format!(
                 "cannot start the queued operation: the agent on host \"{host}\" is unreachable: {why}"

@@ -81,8 +81,9 @@ async fn adopt(
             Err(error("an upgrade from PostgreSQL 9.6 does not survive a failover")
                 .with_hint("Cancel the operation, and start again."))
         }
-        None => Err(error("an agent does not respond, or an agent or the plan is of an earlier release")
-            .with_hint(hint)),
+        None => {
+            Err(error("an agent does not respond, or the operation has no trailing slots").with_hint(hint))
+        }
     }
 }
 

@@ -13,8 +13,8 @@ use super::agents::Agents;
 use super::task::TaskContext;
 use crate::raft::Raft;
 use pgleap_core::plan::{
-    Adoption, NodeReport, OnHost, Primary, Side, Survival, TrafficTopology, only_primary, primary, redirect,
-    survival, switchover_positions,
+    Adoption, NodeReport, OnHost, Primary, Side, TrafficTopology, check_no_gap, only_primary, primary,
+    redirect, switchover_positions,
 };
 use pgleap_core::state::{Command, Operation, Readiness, Status, StepState};
 
@@ -67,41 +67,39 @@ impl Observations {
         let failed_over =
             |side| seen.iter().any(|node| node.side == side && has_changed_role(operation, &topology, node));
         let [old, new] = [Side::Old, Side::New].map(failed_over);
-        let can_repair = operation.readiness() == Readiness::Reached || operation.plan.repairs_gaps();
-        if operation.may_adopt() && can_repair && seen.iter().all(|node| node.reply.adopts_failovers) {
-            let verdict =
-                || adopt(operation, &topology, &seen, was_equal).unwrap_or_else(FailoverVerdict::Unclear);
-            return (old || new).then(verdict);
+        if !operation.may_adopt() || !(old || new) {
+            return None;
         }
-        let may_survive = operation.traffic.writer == Side::Old
-            && operation.plan.may_survive()
-            && !operation.has_adopted()
-            && operation.traffic.adopted.is_none();
-        (old && !new && may_survive && operation.status != Status::Running)
-            .then(|| Self::with_older_agents(operation, &seen))
+        if operation.readiness() == Readiness::Reached || operation.plan.repairs_gaps() {
+            return Some(
+                adopt(operation, &topology, &seen, was_equal).unwrap_or_else(FailoverVerdict::Unclear),
+            );
+        }
+        if new || !operation.plan.has_failover_slots() || operation.status == Status::Running {
+            return None;
+        }
+        Some(continue_without_gap(operation, &topology, &seen).unwrap_or_else(|why| match why.code() {
+            Some(Code::FailoverSlotMissing | Code::SubscriberAhead) => FailoverVerdict::Lost(why),
+            _ => FailoverVerdict::Unclear(why),
+        }))
     }
+}
 
-    /// Agents and operations of earlier releases cannot repair a gap.
-    fn with_older_agents(operation: &Operation, seen: &[NodeReport<'_>]) -> FailoverVerdict {
-        match survival(&operation.plan, operation.timeline(Side::Old), seen) {
-            Survival::Unclear(why) => FailoverVerdict::Unclear(why),
-            Survival::Lost(why) => FailoverVerdict::Lost(why),
-            Survival::Survives { to, timeline, evidence } => match redirect(&operation.plan, &to) {
-                Err(why) => FailoverVerdict::Lost(Diagnostic::unspecified(why)),
-                Ok(plan) => {
-                    let reason = format!(
-                        "node \"{to}\" is the primary of the old cluster, on timeline {timeline}, and the new \
-                         cluster replicates from it"
-                    );
-                    let (operation, plan) = (operation.id.clone(), Arc::new(plan));
-                    FailoverVerdict::Continues(
-                        to,
-                        Command::Redirected { operation, plan, timeline, reason, evidence },
-                    )
-                }
-            },
-        }
-    }
+/// Continues an operation that cannot repair a gap, after a failover of the old cluster.
+fn continue_without_gap(
+    operation: &Operation,
+    topology: &TrafficTopology,
+    seen: &[NodeReport<'_>],
+) -> Result<FailoverVerdict, Diagnostic> {
+    let primary = primary(topology, Side::Old, operation.timeline(Side::Old), seen)?;
+    let evidence = check_no_gap(topology, &primary, seen)?;
+    let Primary { node, timeline, .. } = primary;
+    let plan = Arc::new(redirect(&operation.plan, &node).map_err(Diagnostic::unspecified)?);
+    let reason = format!(
+        "node \"{node}\" is the primary of the old cluster, on timeline {timeline}, and the new cluster replicates from it"
+    );
+    let operation = operation.id.clone();
+    Ok(FailoverVerdict::Continues(node, Command::Redirected { operation, plan, timeline, reason, evidence }))
 }
 
 /// Whether a node has another role than in the plan, or is a primary on another timeline than the log knows.
@@ -166,7 +164,15 @@ fn adopt(
     let (operation, timelines) = (operation.id.clone(), [adoption.old.timeline, adoption.new.timeline]);
     Ok(FailoverVerdict::Continues(
         reason.clone(),
-        Command::FailoverAdopted { operation, plan, writer, timelines, readiness: Some(readiness), reason },
+        Command::FailoverAdopted {
+            operation,
+            plan,
+            writer,
+            timelines,
+            readiness,
+            awaits_steps: false,
+            reason,
+        },
     ))
 }
 
@@ -179,11 +185,6 @@ fn early_new_primary(
     if operation.may_fail_over(Side::New) {
         let NodeReport { at, reply, .. } = only_primary(topology, Side::New, seen)?;
         return Ok(Primary { node: at.what.name.clone(), timeline: reply.timeline, fork: None });
-    }
-    // Only a reply shows that its agent can handle the failover.
-    if !seen.iter().any(|node| *node.at == topology.new) {
-        let message = format!("the agent on host \"{}\" is unreachable", topology.new.host);
-        return Err(Diagnostic::new(Code::FailoverUnverified, message));
     }
     Ok(Primary { node: topology.new.what.name.clone(), timeline: 0, fork: None })
 }

@@ -13,6 +13,7 @@ mod error;
 mod group;
 mod join;
 mod membership;
+mod migrate;
 mod node;
 mod peers;
 mod store;
@@ -49,7 +50,7 @@ pub use transport::{Alone, Transport, Undelivered};
 use crate::clock::Clock;
 use engine::{Engine, Inbox};
 use node::{Answer, BarrierSender, ELECTION_TICKS, Node};
-use pgleap_core::state::{Command, Envelope, Reply, State};
+use pgleap_core::state::{COMMAND_VERSION, Command, Envelope, Reply, State};
 
 const TICK: Duration = Duration::from_millis(50);
 /// How many inputs may wait. Further ones are refused as busy.
@@ -249,7 +250,7 @@ impl Raft {
         command: Command,
     ) -> Result<Reply, ProposeError> {
         let (by, at) = (by.to_owned(), self.clock.now());
-        let envelope = Envelope { version: command.version(), at, by, request_id, command };
+        let envelope = Envelope { version: COMMAND_VERSION, at, by, request_id, command };
         let (answer, answered) = oneshot::channel();
         let proposed = tokio::time::Instant::now();
         self.input(Input::Propose(Box::new(envelope), answer))?;

@@ -19,18 +19,16 @@ use redb::{
     TableDefinition, WriteTransaction,
 };
 
-use super::{Member, data_dir, error::RaftError, group};
+use super::{Member, data_dir, error::RaftError, group, migrate};
 use pgleap_core::state::State;
 
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 /// The snapshot's data, in order. Its metadata are under `snapshot` in [`META`].
-const PIECES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("pieces");
+pub(super) const PIECES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("pieces");
 
 /// The version of the file's layout.
-const FORMAT: u64 = 3;
-/// The previous layout, in which the snapshot's data are next to its metadata.
-const PREVIOUS_FORMAT: u64 = 2;
+pub(super) const FORMAT: u64 = 3;
 /// The most bytes of one piece. With redb's overhead it fills a page, whose size is a power of two. redb would hold a
 /// value of tens of megabytes three times in memory while writing it.
 const PIECE_BYTES: usize = 60 << 10;
@@ -43,7 +41,7 @@ const TAIL_BYTES: usize = 8 << 20;
 pub(super) struct Store {
     path: PathBuf,
     identity: String,
-    database: Database,
+    pub(super) database: Database,
     hard_state: HardState,
     /// The newest snapshot without its data. They may be as large as everything else in memory, and are
     /// needed only when a member lags far behind.
@@ -82,6 +80,7 @@ impl Store {
             #[cfg(test)]
             commits_until_failure: None,
         };
+        migrate::run(&store)?;
         if !store.load(member.id)? {
             store.bootstrap(member)?;
         }
@@ -90,8 +89,7 @@ impl Store {
 
     /// Reads the file. False: it is new.
     fn load(&mut self, member: u64) -> Result<bool, RaftError> {
-        let path = self.path.clone();
-        let corrupt = |why: String| RaftError::Corrupted { path: path.clone(), why };
+        let corrupt = |why: String| self.corrupted(why);
         let read = self.database.begin_read().map_err(|e| self.failed(e))?;
         let meta = match read.open_table(META) {
             Ok(table) => table,
@@ -108,8 +106,8 @@ impl Store {
             Ok(u64::from_le_bytes(bytes))
         };
         let format = number("format")?;
-        if ![PREVIOUS_FORMAT, FORMAT].contains(&format) {
-            return Err(RaftError::Newer { path: path.clone(), format });
+        if format != FORMAT {
+            return Err(RaftError::Newer { path: self.path.clone(), format });
         }
         let found = number("member")?;
         if found != member {
@@ -142,18 +140,7 @@ impl Store {
         drop((meta, log, read));
         self.identity = identity;
         (self.hard_state, self.entries) = (hard_state, entries);
-        if format == PREVIOUS_FORMAT {
-            self.write(
-                |this, txn| {
-                    let mut meta = txn.open_table(META).map_err(|e| this.failed(e))?;
-                    meta.insert("format", FORMAT.to_le_bytes().as_slice()).map_err(|e| this.failed(e))?;
-                    drop(meta);
-                    this.write_snapshot(txn, &snapshot)
-                },
-                None,
-            )?;
-        }
-        self.snapshot = without_data(&snapshot);
+        self.snapshot = snapshot;
         Ok(true)
     }
 
@@ -274,7 +261,7 @@ impl Store {
         Ok(())
     }
 
-    fn write(
+    pub(super) fn write(
         &self,
         body: impl FnOnce(&Store, &WriteTransaction) -> Result<(), RaftError>,
         hard_state: Option<&HardState>,
@@ -293,7 +280,11 @@ impl Store {
         txn.commit().map_err(|e| self.failed(e))
     }
 
-    fn write_snapshot(&self, txn: &WriteTransaction, snapshot: &Snapshot) -> Result<(), RaftError> {
+    pub(super) fn write_snapshot(
+        &self,
+        txn: &WriteTransaction,
+        snapshot: &Snapshot,
+    ) -> Result<(), RaftError> {
         self.write_image(txn, snapshot, |body| {
             body.write_all(&snapshot.data).map_err(|e| self.failed(e))?;
             Ok(Vec::new())
@@ -324,8 +315,12 @@ impl Store {
         self.commits_until_failure = self.commits_until_failure.map(|left| left.saturating_sub(1));
     }
 
-    fn failed(&self, error: impl std::fmt::Display) -> RaftError {
+    pub(super) fn failed(&self, error: impl std::fmt::Display) -> RaftError {
         RaftError::Store { path: self.path.clone(), why: error.to_string() }
+    }
+
+    pub(super) fn corrupted(&self, why: String) -> RaftError {
+        RaftError::Corrupted { path: self.path.clone(), why }
     }
 
     /// The index up to which the newest snapshot reaches.
@@ -472,19 +467,8 @@ impl Storage for Store {
 mod tests {
     use super::*;
 
-    /// Writes the snapshot in the layout of format 2.
-    fn write_as_format_2(store: &Store, snapshot: &Snapshot) {
-        let txn = store.database.begin_write().unwrap();
-        txn.delete_table(PIECES).unwrap();
-        let mut meta = txn.open_table(META).unwrap();
-        meta.insert("format", PREVIOUS_FORMAT.to_le_bytes().as_slice()).unwrap();
-        meta.insert("snapshot", snapshot.write_to_bytes().unwrap().as_slice()).unwrap();
-        drop(meta);
-        txn.commit().unwrap();
-    }
-
     #[test]
-    fn a_snapshot_of_any_size_is_read_back_from_either_format() {
+    fn a_snapshot_of_any_size_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log.redb");
         for size in [0, 1, PIECE_BYTES, 3 * PIECE_BYTES + 7, 5] {
@@ -495,12 +479,9 @@ mod tests {
             snapshot.mut_metadata().term = 2;
             store.persist(Some(&snapshot), &[], None).unwrap();
             assert_eq!(store.read_snapshot().unwrap(), snapshot);
-            write_as_format_2(&store, &snapshot);
             drop(store);
-            for _ in 0..2 {
-                let store = Store::open(&path, &Member::alone(1)).unwrap();
-                assert_eq!((store.covered(), store.read_snapshot().unwrap()), (9, snapshot.clone()));
-            }
+            let store = Store::open(&path, &Member::alone(1)).unwrap();
+            assert_eq!((store.covered(), store.read_snapshot().unwrap()), (9, snapshot));
         }
     }
 }

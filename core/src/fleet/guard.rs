@@ -23,7 +23,6 @@ pub struct GuardSpec {
     /// The agent drops the operation's slots.
     pub release_free: FreeSpace,
     /// See [`GuardSpec::budget`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub wal_budget: Option<u64>,
 }
 

@@ -61,7 +61,7 @@ pub struct ClusterSpec {
     /// The balancers that spread the reads. May be empty.
     pub balancers: Vec<BalancerSpec>,
     /// The addresses that the status tries as a client would.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub services: Vec<ServiceSpec>,
     /// Options for moving traffic.
     pub traffic: TrafficSpec,
@@ -72,10 +72,10 @@ pub struct ClusterSpec {
     #[serde(default)]
     pub waivers: Vec<WaiverSpec>,
     /// Set with `method = "copy"`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub copy: Option<CopyOptions>,
     /// Set with `method = "snapshot"`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub snapshot: Option<super::snapshot::SnapshotSpec>,
 }
 
@@ -101,7 +101,7 @@ pub struct OldSpec {
     /// The nodes. The check finds out which one is the primary; the file does not say it.
     pub nodes: Vec<OldNodeSpec>,
     /// The file on the agent's host with the passwords that a remote cluster does not reveal. Empty: none.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default)]
     pub role_passwords: String,
 }
 
@@ -116,7 +116,7 @@ pub struct PatroniSpec {
     #[serde(default)]
     pub seed_scope: String,
     /// Only for the new cluster: `finish --take-port` moves it to the service, file and scope of the old one.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub takeover: bool,
 }
 
@@ -158,7 +158,7 @@ pub struct OldNodeSpec {
     #[serde(default)]
     pub rest: String,
     /// How the agent logs in to a remote node, which has no directories. None: the server runs on the agent's host.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub remote: Option<LoginSpec>,
 }
 
@@ -190,16 +190,16 @@ pub struct NewSpec {
     /// The nodes. The first becomes the new primary.
     pub nodes: Vec<NewNodeSpec>,
     /// The nodes that replace old members after the switchover. They are not in `nodes`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub later: Vec<NewNodeSpec>,
     /// Data checksums are enabled, even if the old cluster has none.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub enable_checksums: bool,
     /// See [`ClusterSpec::swaps_ports`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub swap_ports: bool,
     /// Its bootstrap superuser, if the old cluster is remote. None: that of the old cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub superuser: Option<String>,
 }
 
@@ -224,7 +224,7 @@ pub struct NewNodeSpec {
     /// Data directory of the new major.
     pub data_dir: String,
     /// WAL directory of the new major. Empty: it is in the data directory.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default)]
     pub wal_dir: String,
     /// Path of the new major's postgresql.conf. Empty: it is in the data directory.
     pub config_file: String,
@@ -236,13 +236,13 @@ pub struct NewNodeSpec {
     /// The tablespaces whose path differs from that on the old nodes.
     pub tablespaces: Vec<TablespaceSpec>,
     /// The old member whose data directory becomes the seed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub borrow: Option<String>,
     /// The old member that is removed to make room for this node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub replace: Option<String>,
     /// How the agent logs in to a remote node, which has no directories. None: the server runs on the agent's host.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub remote: Option<LoginSpec>,
 }
 
@@ -275,10 +275,10 @@ pub struct OptionsSpec {
     #[serde(default)]
     pub ddl: DdlSpec,
     /// Tables are resynchronized only by `pgleap resync`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub manual_resync: bool,
     /// `None`: one stream for each database.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub streams: Option<Streams>,
     /// Options for comparing all rows.
     pub validate: ValidateSpec,
@@ -338,10 +338,10 @@ pub struct ValidateSpec {
     /// The maximum number of rows read per second on each cluster. 0: no limit.
     pub rows_per_second: u64,
     /// The share of the rows that the step compares, which may be 0. `None`: all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub sample_percent: Option<u32>,
     /// The longest time for which a read holds a snapshot. `None`: one minute.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub max_snapshot_ms: Option<u64>,
 }
 

@@ -39,10 +39,10 @@ pub enum PoolerKind {
         #[serde(default)]
         new_endpoint: String,
         /// The old node to which it belongs. Empty: it leads to the primary.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
+        #[serde(default)]
         member: String,
         /// With `member`: the `auth_user` of entries that lead to another host. Empty: their own.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
+        #[serde(default)]
         remote_auth_user: String,
     },
     /// A PgCat process.
@@ -138,7 +138,7 @@ pub struct LagLimits {
     /// How far the target may lag before a switchover, in bytes of WAL.
     pub max_lag_bytes: u64,
     /// It may lag further if that WAL was written within so many milliseconds. `None` if the operator has chosen the bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub max_lag_ms: Option<u64>,
     /// How far a node may lag and still serve reads, in bytes of WAL. 0: any lag.
     pub read_max_lag_bytes: u64,

@@ -1,14 +1,26 @@
 //! Decides from the agents' reports which nodes are the primaries after a failover, and gives them to the plan.
 //! Whether transactions are missing is for the subscriber's agent to find out, once it has stopped the apply workers.
 
+use pgleap_proto::node::Node;
 use pgleap_proto::step::Failover;
 use pgleap_proto::step::action::Kind;
+use pgleap_proto::traffic::ObserveReply;
 use pgleap_proto::{Code, Diagnostic};
 
 use super::redirect::replace_primary;
-use super::survival::NodeReport;
-use super::traffic::{Side, TrafficTopology};
+use super::traffic::{OnHost, Side, TrafficTopology};
 use super::types::{Phase, Plan};
+
+/// The state of a node, as its agent reported it a moment ago.
+#[derive(Debug, Clone)]
+pub struct NodeReport<'a> {
+    /// The cluster that the node belongs to.
+    pub side: Side,
+    /// The node.
+    pub at: &'a OnHost<Node>,
+    /// The agent's reply. The request named the cluster, so the reply contains its slots.
+    pub reply: &'a ObserveReply,
+}
 
 /// The present primary of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +33,7 @@ pub struct Primary {
     pub fork: Option<u64>,
 }
 
-fn unverified(message: String) -> Diagnostic {
+pub(super) fn unverified(message: String) -> Diagnostic {
     Diagnostic::new(Code::FailoverUnverified, message)
 }
 

@@ -120,9 +120,6 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
     if cluster.is_borrowed(leader.spec) {
         return Err(format!("node {} is the primary, and cannot be borrowed", leader.spec.name));
     }
-    if let Some(host) = view.outdated_agents().next() {
-        return Err(format!("the agent of host \"{host}\" does not support remote nodes"));
-    }
     let upstream = view.upstream().unwrap_or(leader);
     if let Some(unknown) =
         server.databases.iter().find(|db| db.allow_connections && !db.connect_error.is_empty())

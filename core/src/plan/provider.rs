@@ -16,7 +16,7 @@ impl PlannedStep {
 }
 
 impl Plan {
-    /// Whether the new cluster is seeded from a snapshot. Such a plan needs storage format 17.
+    /// Whether the new cluster is seeded from a snapshot.
     pub fn is_snapshot(&self) -> bool {
         self.resources().is_some()
     }

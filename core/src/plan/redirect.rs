@@ -19,9 +19,7 @@ pub fn redirect(plan: &Plan, to: &str) -> Result<Plan, String> {
 }
 
 pub(super) fn replace_primary(plan: &Plan, side: Side, to: &str) -> Result<Plan, String> {
-    let topology = plan
-        .traffic_topology()
-        .ok_or("the plan was created by an earlier release of pgleap that does not support switchovers")?;
+    let topology = plan.traffic_topology().ok_or("the plan has no route phase")?;
     let mut nodes = topology.nodes.iter().filter(|(of, _)| *of == side).map(|(_, at)| at);
     let to =
         nodes.find(|at| at.what.name == to).ok_or_else(|| format!("the plan has no {side} node \"{to}\""))?;

@@ -32,17 +32,11 @@ impl Plan {
         self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::BorrowMember(_))))
     }
 
-    /// Whether it has steps that releases before storage format 10 do not know.
-    pub fn needs_format_10(&self) -> bool {
+    /// Whether an old and a new node may be on one host.
+    pub fn may_have_neighbors(&self) -> bool {
         self.steps
             .iter()
             .any(|step| matches!(step.action.kind, Some(Kind::TakePort(_) | Kind::EnableChecksums(_))))
-    }
-
-    /// Whether releases before storage format 13 would run it differently.
-    pub fn needs_format_13(&self) -> bool {
-        let swaps = |step: &PlannedStep| matches!(&step.action.kind, Some(Kind::TakePort(TakePort { node: Some(node), .. })) if node.swaps_port);
-        self.borrows() && self.takes_service() || self.steps.iter().any(swaps)
     }
 
     /// Whether every new node is on the host of an old node.
@@ -67,8 +61,7 @@ impl Plan {
         self.steps.iter().any(|step| step.finish == Finish::TakeService)
     }
 
-    /// Whether `finish --take-port` stops the old Patroni, and moves its REST ports and the members' poolers. Such a plan
-    /// needs storage format 12.
+    /// Whether `finish --take-port` stops the old Patroni, and moves its REST ports and the members' poolers.
     pub fn replaces_members(&self) -> bool {
         self.takes_service() || self.member_poolers().next().is_some()
     }

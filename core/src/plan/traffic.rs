@@ -70,16 +70,15 @@ impl Plan {
         })
     }
 
-    /// Whether agents record the schema at the conversion. The first release did not; its plans have no
-    /// DDL policy.
+    /// Whether agents record the schema at the conversion. Without a DDL policy they do not.
     pub fn records_schema(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.ddl() != DdlPolicy::Unspecified)
         })
     }
 
-    /// Whether gaps in replication can be repaired from the conversion on. Operations of earlier releases get the
-    /// functions for that only once they are ready for switchover, if at all.
+    /// Whether gaps in replication can be repaired from the conversion on. A plan without trailing slots
+    /// has the functions for that only once it is ready for switchover, if at all.
     pub fn repairs_gaps(&self) -> bool {
         self.steps
             .iter()

@@ -23,7 +23,7 @@ pub struct Plan {
     /// Major version after the upgrade.
     pub new_major: u32,
     /// The old primary's timeline when the plan was made. 0: unknown.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default)]
     pub old_timeline: u32,
     /// The object prefix: the names of everything that pgleap creates inside PostgreSQL start with it
     /// (publications, slots, subscriptions).
@@ -31,18 +31,14 @@ pub struct Plan {
     /// The limits for moving traffic.
     #[serde(default)]
     pub traffic: TrafficSpec,
-    /// When agents protect the disk from the slots. None: the plan is of a version without such a guard.
+    /// When agents protect the disk from the slots. None: they do not.
     #[serde(default)]
     pub guard: Option<GuardSpec>,
     /// Hosts of its poolers, balancers and remote nodes that other clusters use, too. Other operations may run there meanwhile.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default)]
     pub shared_hosts: BTreeSet<String>,
     /// The steps in the order in which they are shown. They run in this order where `after` leaves a choice.
     pub steps: Vec<PlannedStep>,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 impl Plan {
@@ -65,12 +61,12 @@ impl Plan {
         self.steps.iter().any(|step| matches!(step.action.kind, Some(Kind::CopyRows(_))))
     }
 
-    /// Whether the clusters replicate through pglogical. Such a plan needs storage format 17.
+    /// Whether the clusters replicate through pglogical.
     pub fn uses_pglogical(&self) -> bool {
         PgVersion(self.old_major).needs_pglogical()
     }
 
-    /// Whether a cluster is remote. Such a plan needs storage format 16.
+    /// Whether a cluster is remote.
     pub fn has_remote(&self) -> bool {
         self.steps.iter().any(|step| match &step.action.kind {
             Some(Kind::CopyRows(copy)) => copy.cluster.as_ref().is_some_and(|cluster| cluster.has_remote()),

@@ -9,7 +9,7 @@ use pgleap_proto::{Code, Diagnostic};
 use super::Reply;
 use super::operation::{Operation, Status, Stop};
 use super::rejection::Rejection;
-use super::switchover::{plan_too_old, rejected};
+use super::switchover::{rejected, topology};
 use super::traffic::{Side, Stage};
 use super::transition::{EntryContext, enter, note};
 use crate::plan::{Phase, PlannedStep};
@@ -30,7 +30,7 @@ impl Operation {
         // A node can be lost while another one on its host runs.
         let is_lost_node = || {
             !self.abandoned.is_empty()
-                && self.plan.needs_format_10()
+                && self.plan.may_have_neighbors()
                 && step
                     .node_name()
                     .is_some_and(|name| self.abandoned.contains(&format!("{}/{name}", step.host)))
@@ -77,9 +77,7 @@ pub(super) fn abandon_in_service(
     host: &str,
 ) -> Result<Reply, Rejection> {
     let id = operation.id.clone();
-    let Some(topology) = operation.plan.traffic_topology() else {
-        return Err(plan_too_old(operation));
-    };
+    let topology = topology(operation)?;
     let leads = |side: Side| topology.leader(side).host == host;
     let serves = topology.poolers.iter().any(|at| at.host == host)
         || topology.balancers.iter().any(|at| at.host == host);

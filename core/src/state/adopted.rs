@@ -15,9 +15,7 @@ use crate::plan::{Phase, Plan, PlannedStep, Side};
 impl Operation {
     /// Whether the operation has adopted a failover, and has been ready for switchover.
     pub fn has_adopted(&self) -> bool {
-        self.traffic
-            .adopted
-            .map_or(self.traffic.new_timeline > 0, |readiness| readiness == Readiness::Reached)
+        self.traffic.adopted == Some(Readiness::Reached)
     }
 
     /// Whether the operation has ever been ready for switchover.
@@ -87,19 +85,20 @@ impl Operation {
     }
 }
 
-/// Replaces the plan, and has the steps run again that depend on a primary.
-pub(super) fn adopted(
-    operation: &mut Operation,
-    entry: EntryContext<'_>,
-    (plan, readiness): (&Arc<Plan>, Option<Readiness>),
-    (writer, timelines, reason): (Side, [u32; 2], &str),
-) -> Result<Reply, Rejection> {
+/// Rejects a failover that was observed in another state of the operation.
+pub(super) fn check(
+    operation: &Operation,
+    plan: &Plan,
+    writer: Side,
+    timelines: [u32; 2],
+    readiness: Readiness,
+) -> Result<(), Rejection> {
     let sides = [Side::Old, Side::New];
     let is_stale = |(side, now)| now < operation.timeline(side).max(operation.may_fail_over(side).into());
     if writer != operation.traffic.writer
         || plan.databases() != operation.plan.databases()
         || operation.has_newer_limits(plan)
-        || readiness.unwrap_or(Readiness::Reached) != operation.readiness()
+        || readiness != operation.readiness()
         || timelines == sides.map(|side| operation.timeline(side))
         || sides.into_iter().zip(timelines).any(is_stale)
     {
@@ -112,16 +111,32 @@ pub(super) fn adopted(
             "it differs from the operation's plan in more than the primaries".into(),
         ));
     }
-    // An agent of format 6 joins a step that is running, and would report the former request as done.
+    Ok(())
+}
+
+/// Rejects a failover while the operation waits for a step that stays on its host.
+pub(super) fn check_no_step_runs(operation: &Operation, plan: &Plan) -> Result<(), Rejection> {
     let is_running = |id: &str| {
         operation.steps.get(id).is_some_and(|record| matches!(record.state, StepState::Started(_)))
     };
-    let mut steps = operation.plan.steps.iter().zip(&plan.steps).filter(|_| readiness.is_none());
+    let mut steps = operation.plan.steps.iter().zip(&plan.steps);
     if let Some((step, _)) = steps
         .find(|(before, now)| before.host == now.host && is_running(&now.id) && !operation.may_be_late(now))
     {
         return Err(wrong_state(operation, &format!("step \"{}\" is in progress", step.id)));
     }
+    Ok(())
+}
+
+/// Replaces the plan, and has the steps run again that depend on a primary.
+pub(super) fn adopt(
+    operation: &mut Operation,
+    entry: EntryContext<'_>,
+    plan: &Arc<Plan>,
+    timelines: [u32; 2],
+    reason: &str,
+) -> Reply {
+    let readiness = operation.readiness();
     let is_repeated =
         |step: &&PlannedStep| operation.repeats(step) && !operation.abandoned.contains(&step.host);
     for step in plan.steps.iter().filter(is_repeated).collect::<Vec<_>>() {
@@ -133,7 +148,7 @@ pub(super) fn adopted(
             }
         }
     }
-    operation.traffic.adopted = readiness;
+    operation.traffic.adopted = Some(readiness);
     operation.plan = plan.clone();
     super::databases::transitions::after_failover(operation);
     [operation.traffic.timeline, operation.traffic.new_timeline] = timelines;
@@ -141,5 +156,5 @@ pub(super) fn adopted(
     operation.place.gate_since = None;
     enter(operation, entry, Status::Running);
     note(operation, entry, "", "redirected", reason);
-    Ok(Reply::Operation { id: operation.id.clone() })
+    Reply::Operation { id: operation.id.clone() }
 }

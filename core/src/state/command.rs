@@ -5,16 +5,16 @@
 use std::sync::Arc;
 
 use pgleap_proto::agent::AgentIdentity;
-use pgleap_proto::step::{Output, action};
-use pgleap_proto::traffic::{SlotAt, Timing, pooler};
+use pgleap_proto::step::Output;
+use pgleap_proto::traffic::{SlotAt, Timing};
 use serde::{Deserialize, Serialize};
 
 use super::Operation;
 use super::databases::Change;
 use super::queue::{NewOperation, NewRollout};
-use super::reason::{Reason, as_message, as_reason};
+use super::reason::Reason;
 use crate::fleet::Policy;
-use crate::plan::{Phase, Plan, PlannedStep, Side};
+use crate::plan::{Phase, Plan, Side};
 
 /// Everything that changes the state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -90,7 +90,6 @@ pub enum Command {
         /// The attempt that the agent answers.
         attempt: u64,
         /// What the step waits for.
-        #[serde(flatten, with = "as_reason")]
         reason: Reason,
     },
     /// Undo every step of an operation.
@@ -156,7 +155,6 @@ pub enum Command {
         /// The attempt of the fencing token.
         attempt: u64,
         /// What failed, where and why.
-        #[serde(flatten, with = "as_reason")]
         reason: Reason,
         /// Lines that prove it.
         evidence: Vec<String>,
@@ -224,7 +222,7 @@ pub enum Command {
         /// Also stop the servers of the cluster that does not accept writes.
         decommission: bool,
         /// What happens on the hosts of the old cluster.
-        #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
+        #[serde(default)]
         takeover: super::Takeover,
     },
     /// Records what an agent has done without a request. An event that is known already is ignored.
@@ -255,7 +253,6 @@ pub enum Command {
         /// Operation id.
         operation: String,
         /// What is wrong, where and why, and what to do.
-        #[serde(flatten, with = "as_reason")]
         reason: Reason,
         /// Lines that prove it.
         evidence: Vec<String>,
@@ -263,7 +260,8 @@ pub enum Command {
         /// is fixed.
         failover: bool,
     },
-    /// The old cluster failed over, and the operation continues with its new primary, which has every slot.
+    /// The old cluster failed over without a gap, and an operation that cannot repair one continues with its new
+    /// primary.
     Redirected {
         /// Operation id.
         operation: String,
@@ -282,7 +280,6 @@ pub enum Command {
         /// Operation id.
         operation: String,
         /// The new reason. The previous one is kept as evidence.
-        #[serde(flatten, with = "as_reason")]
         reason: Reason,
     },
     /// Either cluster failed over, and the operation continues.
@@ -295,9 +292,11 @@ pub enum Command {
         writer: Side,
         /// Timelines of the old and the new cluster's primary.
         timelines: [u32; 2],
-        /// The readiness for which the plan was changed. `None` in format 6.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        readiness: Option<super::Readiness>,
+        /// The readiness for which the plan was changed.
+        readiness: super::Readiness,
+        /// The state rejects the command while a step is in progress, instead of restarting that step.
+        #[serde(default)]
+        awaits_steps: bool,
         /// What happened, in one sentence.
         reason: String,
     },
@@ -345,7 +344,6 @@ pub enum Command {
         /// Operation id.
         operation: String,
         /// What is wrong, where and why, and what to do.
-        #[serde(flatten, with = "as_reason")]
         reason: Reason,
         /// What the check found.
         evidence: Vec<String>,
@@ -430,7 +428,6 @@ pub enum Outcome {
     /// The step failed.
     Failed {
         /// What failed, where and why, and what to do.
-        #[serde(flatten, with = "as_message")]
         message: Reason,
         /// Log lines and control data.
         evidence: Vec<String>,
@@ -444,171 +441,6 @@ impl Command {
             operation: known.id.clone(),
             change: Box::new(change),
             switchovers: known.traffic.count,
-        }
-    }
-
-    /// The version of pgleap's commands that introduced this one. Entries carry it, so that members of an
-    /// older version keep working until they meet a command that they do not know.
-    pub fn version(&self) -> u32 {
-        match self {
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.is_snapshot() || plan.uses_pglogical() =>
-            {
-                19
-            }
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.has_remote() =>
-            {
-                18
-            }
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.needs_format_13() =>
-            {
-                15
-            }
-            Command::ChangeRoutes { change, .. } if change.lag_limits.is_some() => 17,
-            Command::AgentActed { .. } => 16,
-            Command::ChangeRoutes { change, .. } if change.has_balancer_on_new() => 15,
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.replaces_members() =>
-            {
-                14
-            }
-            Command::Finish { takeover, .. } if takeover.is_late => 14,
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.is_copy() =>
-            {
-                13
-            }
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.needs_format_10() =>
-            {
-                12
-            }
-            Command::ChangeRoutes { .. } => 14,
-            Command::ConvertMember { .. } => 12,
-            Command::Finish { takeover, .. } if !takeover.is_none() => 12,
-            Command::StartOperation { plan, .. }
-            | Command::StartRehearsal { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.has_streams() =>
-            {
-                11
-            }
-            Command::StartRehearsal { .. }
-            | Command::ConvertRehearsal { .. }
-            | Command::SlotsReleased { .. } => 8,
-            Command::Queue { operations, .. } if operations.iter().any(|new| new.rehearsal) => 8,
-            Command::StartOperation { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.steps.iter().any(declares_durability) =>
-            {
-                8
-            }
-            Command::StartOperation { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if !plan.shared_hosts.is_empty() =>
-            {
-                7
-            }
-            Command::StartOperation { plan, .. }
-            | Command::Redirected { plan, .. }
-            | Command::Admit { plan, .. }
-                if plan.steps.iter().any(stages_pgcat_or_pgdog) =>
-            {
-                5
-            }
-            Command::ChangeDatabase { .. } | Command::ExcludeDatabases { .. } => 10,
-            Command::FailoverAdopted { readiness: Some(_), .. } => 9,
-            Command::FailoverAdopted { .. } => 8,
-            Command::Web { .. } | Command::Notified { .. } => 6,
-            Command::Redirected { .. } => 4,
-            _ => 3,
-        }
-    }
-}
-
-/// Older versions would start the new cluster without its synchronous standbys or its archive.
-fn declares_durability(step: &PlannedStep) -> bool {
-    let wanted = match &step.action.kind {
-        Some(action::Kind::StartLeader(start)) => start.durability.as_ref(),
-        Some(action::Kind::HandOver(hand_over)) => hand_over.durability.as_ref(),
-        _ => None,
-    };
-    wanted.is_some_and(|wanted| wanted.synchronous_standbys > 0 || !wanted.archive.is_empty())
-}
-
-/// Older versions do not know these kinds of poolers.
-fn stages_pgcat_or_pgdog(step: &PlannedStep) -> bool {
-    let Some(action::Kind::StagePooler(stage)) = &step.action.kind else { return false };
-    let kind = stage.pooler.as_ref().and_then(|pooler| pooler.kind.as_ref());
-    matches!(kind, Some(pooler::Kind::Pgcat(_) | pooler::Kind::Pgdog(_)))
-}
-
-#[cfg(test)]
-mod tests {
-    use pgleap_proto::step::{Action, StagePooler, Subscribe};
-    use pgleap_proto::traffic::{PgBouncer, PgCat, Pooler, Streams};
-
-    use super::*;
-    use crate::state::{Position, State, samples};
-
-    #[test]
-    fn only_a_plan_with_newer_poolers_needs_newer_coordinators() {
-        let version = |kind: pooler::Kind| {
-            let pooler = Some(Pooler { name: "p".into(), kind: Some(kind) });
-            let stage = action::Kind::StagePooler(StagePooler { pooler, ..StagePooler::default() });
-            let mut step = samples::step("route.stage_pooler", "p1", "p1:1", &[]);
-            step.action = Action { kind: Some(stage) };
-            let plan = samples::plan("c", vec![step]);
-            Command::StartOperation { id: "c-1".into(), plan, generation: 1 }.version()
-        };
-        assert_eq!(version(pooler::Kind::Pgbouncer(PgBouncer::default())), 3);
-        assert_eq!(version(pooler::Kind::Pgcat(PgCat::default())), 5);
-    }
-
-    #[test]
-    fn only_streams_need_format_9() {
-        for (streams, entry, snapshot) in
-            [(None, 3, 3), (Some(Streams { count: 2, is_automatic: false }), 11, 8)]
-        {
-            let mut step = samples::step("replicate.subscribe", "n1", "n1:1", &[]);
-            step.action =
-                Action { kind: Some(action::Kind::Subscribe(Subscribe { streams, ..Subscribe::default() })) };
-            let command = Command::StartOperation {
-                id: "c-1".into(),
-                plan: samples::plan("c", vec![step]),
-                generation: 0,
-            };
-            assert_eq!(command.version(), entry);
-            let mut state = State::default();
-            state.apply(Position { index: 1, term: 1 }, &samples::envelope(1, command)).unwrap();
-            // Earlier formats lack the field.
-            let stored =
-                String::from_utf8(state.snapshot().unwrap()).unwrap().replace(r#","streams":null"#, "");
-            assert!(stored.starts_with(&format!(r#"{{"version":{snapshot},"#)));
-            assert_eq!(State::restore(stored.as_bytes()).unwrap(), state);
         }
     }
 }

@@ -1,19 +1,22 @@
 //! An entry of the replicated log: a command with who proposed it, when, and for which request. Converts it
 //! to bytes and back.
 
+use std::cmp::Ordering;
+
 use jiff::Timestamp;
 use pgleap_proto::{Code, Diagnostic};
 use serde::{Deserialize, Serialize};
 
 use super::command::Command;
+use super::migrate;
 
 /// Version of the commands that this program writes, and the highest that it reads.
-pub const COMMAND_VERSION: u32 = 19;
+pub const COMMAND_VERSION: u32 = 20;
 
 /// A command as a log entry holds it, in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// [`Command::version`] of the command. Older writers put the highest version that they knew.
+    /// [`COMMAND_VERSION`].
     pub version: u32,
     /// When it was proposed, by the proposer's clock.
     pub at: Timestamp,
@@ -68,10 +71,11 @@ impl Envelope {
             version: u32,
         }
         let Versioned { version } = serde_json::from_slice(bytes)?;
-        if version > COMMAND_VERSION {
-            return Err(DecodeError::Newer { found: version });
+        match version.cmp(&COMMAND_VERSION) {
+            Ordering::Less => Ok(migrate::entry(bytes)?),
+            Ordering::Equal => Ok(serde_json::from_slice(bytes)?),
+            Ordering::Greater => Err(DecodeError::Newer { found: version }),
         }
-        Ok(serde_json::from_slice(bytes)?)
     }
 }
 

@@ -33,13 +33,16 @@ pub struct Event {
     pub kind: String,
     /// The whole text.
     pub message: String,
-    /// The error that the text reports. None: there is none, or an earlier release recorded the event.
+    /// The error that the text reports. None: there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diagnostic: Option<Box<Diagnostic>>,
+    /// What the operator accepted for the switchover that the event starts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub accepted: Vec<String>,
 }
 
 impl Event {
-    /// The error that the event reports, if it was recorded with one.
+    /// The error that the event reports, if any.
     pub fn diagnostic(&self) -> Option<Diagnostic> {
         self.diagnostic.as_deref().cloned()
     }
@@ -79,6 +82,7 @@ impl Events {
             kind: OF_AGENT.to_owned(),
             message,
             diagnostic: None,
+            accepted: Vec::new(),
         });
     }
 
@@ -89,7 +93,7 @@ impl Events {
 
     /// The code of one of these events. Empty: it reports no problem.
     pub fn code(&self, event: &Event) -> String {
-        let diagnostic = || Diagnostic::or_text(event.diagnostic.as_deref(), &event.message);
+        let Some(diagnostic) = event.diagnostic.as_deref() else { return String::new() };
         let step = || {
             let ends = |one: &Event| {
                 one.index < event.index && matches!(one.kind.as_str(), "cancelling" | "finishing")
@@ -97,7 +101,7 @@ impl Events {
             if self.iter().any(ends) { Occasion::Ending } else { Occasion::Step(&event.step) }
         };
         let occasion = match event.kind.as_str() {
-            "blocked" => return specific(step(), &diagnostic()).map(String::from).unwrap_or_default(),
+            "blocked" => return specific(step(), diagnostic).map(String::from).unwrap_or_default(),
             "failed" => step(),
             "try-failed" | "switchover-undone" => Occasion::Attempt,
             "disturbed" | "not-ready" | "journal-lost" | "agent-forked" | "decision-taken-back" => {
@@ -105,7 +109,7 @@ impl Events {
             }
             _ => return String::new(),
         };
-        shown(occasion, &diagnostic())
+        shown(occasion, diagnostic)
     }
 
     /// All events, oldest first.

@@ -12,6 +12,7 @@ mod dispatch;
 pub mod envelope;
 pub mod events;
 pub mod identity;
+mod migrate;
 pub mod next;
 pub mod operation;
 mod owners;
@@ -249,6 +250,7 @@ impl State {
                 plan.new_major
             ),
             diagnostic: None,
+            accepted: Vec::new(),
         });
         let steps = plan.steps.iter().map(|step| (step.id.clone(), StepRecord::default())).collect();
         let operation = Operation {

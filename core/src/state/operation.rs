@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::Verb;
 use super::events::Events;
-use super::reason::{Reason, as_blocked, as_message, as_reason};
+use super::reason::Reason;
 use super::scheduling::Scheduling;
 use super::traffic::{Side, Traffic};
 use crate::plan::{Finish, Phase, Plan, PlannedStep};
@@ -52,7 +52,7 @@ pub struct Operation {
     #[serde(default)]
     pub abandoned: BTreeSet<String>,
     /// It is a rehearsal: it moves no traffic and belongs to no rollout.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub rehearsal: bool,
 }
 
@@ -87,7 +87,6 @@ pub struct Stop {
     /// The step that failed. None: the reason is not a single step.
     pub step: Option<String>,
     /// What went wrong, where and why, and what to do.
-    #[serde(flatten, with = "as_reason")]
     pub reason: Reason,
     /// Log lines and control data.
     pub evidence: Vec<String>,
@@ -148,7 +147,6 @@ pub enum StepState {
         /// What failed: doing or undoing.
         verb: Verb,
         /// What went wrong, where and why, and what to do.
-        #[serde(flatten, with = "as_message")]
         message: Reason,
     },
     /// It is undone.
@@ -167,7 +165,6 @@ pub struct Run {
     /// When it started.
     pub at: Timestamp,
     /// What the step waits for, as its agent reported. None: it is working.
-    #[serde(flatten, with = "as_blocked")]
     pub blocked: Option<Reason>,
 }
 

@@ -17,7 +17,7 @@ mod checks;
 mod databases;
 mod examples;
 mod failovers;
-mod format_5;
+mod migrate;
 mod play;
 mod remote;
 mod same_host;

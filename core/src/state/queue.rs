@@ -40,7 +40,7 @@ pub struct NewOperation {
     /// The hosts that it will need for itself.
     pub hosts: BTreeSet<String>,
     /// It is a rehearsal.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub rehearsal: bool,
 }
 
@@ -381,6 +381,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
             PgVersion(*old_major)
         ),
         diagnostic: None,
+        accepted: Vec::new(),
     });
     Operation {
         id: id.clone(),

@@ -1,6 +1,6 @@
 //! Gives the plan another old primary after the old cluster failed over to a node that has every slot.
-//! Steps that depend on the old primary have to run again. [`crate::plan::survival`] has decided before that
-//! the operation survives the failover.
+//! Steps that depend on the old primary have to run again. [`crate::plan::check_no_gap`] has found before
+//! that nothing needs a repair.
 
 use std::sync::Arc;
 
@@ -30,8 +30,7 @@ impl Operation {
     /// Whether the operation does not wait for a step that runs again. This applies to standbys: they only
     /// have to learn the new primary, databases or lag limits. The host of such a node may be the one whose loss caused the failover.
     pub fn may_be_late(&self, step: &PlannedStep) -> bool {
-        let has_changed = self.has_adopted()
-            || self.traffic.adopted.is_some()
+        let has_changed = self.traffic.adopted.is_some()
             || self.traffic.databases.has_changed
             || self.traffic.has_changed_limits
             || self.plan.steps.iter().any(|step| step.conversion().is_some() && self.is_done(step));

@@ -56,9 +56,7 @@ mod tests {
             apply(&mut state, start_step("c-1", step, Verb::Do)).unwrap();
             apply(&mut state, end_step("c-1", step, attempt, done())).unwrap();
         }
-        let snapshot = state.snapshot().unwrap();
-        assert!(snapshot.starts_with(br#"{"version":5,"#));
-        let mut state = State::restore(&snapshot).unwrap();
+        let mut state = State::restore(&state.snapshot().unwrap()).unwrap();
         let moves = [
             Command::SetReads { operation: id(), percent: 1 },
             Command::BeginSwitchover { operation: id(), to: Side::New, accepted: Vec::new() },
@@ -74,7 +72,6 @@ mod tests {
         for command in moves {
             apply(&mut state, command).unwrap();
         }
-        assert!(state.snapshot().unwrap().starts_with(br#"{"version":3,"#));
     }
 
     #[test]
@@ -97,7 +94,6 @@ mod tests {
         let rollout = NewRollout { id: "r".into(), waves: vec![wave("a-1"), wave("b-1")] };
         let upgrades = queue(vec![new("a-1", "a", false), new("b-1", "b", false)], Some(rollout));
         let rehearsal = queue(vec![new("a-2", "a", true)], None);
-        assert_eq!((upgrades.version(), rehearsal.version()), (3, 8));
         let mut state = State::default();
         for command in [upgrades, Command::Cancel { operation: "a-1".into() }, rehearsal] {
             apply(&mut state, command).unwrap();

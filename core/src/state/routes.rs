@@ -22,17 +22,8 @@ pub struct RouteChange {
     /// Their hosts that other clusters use too.
     pub shared_hosts: BTreeSet<String>,
     /// `None`: they stay.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub lag_limits: Option<LagLimits>,
-}
-
-impl RouteChange {
-    /// Releases before storage format 13 refuse that.
-    pub(super) fn has_balancer_on_new(&self) -> bool {
-        self.steps
-            .iter()
-            .any(|step| matches!(&step.action.kind, Some(Kind::StageBalancer(stage)) if stage.on_new))
-    }
 }
 
 pub(super) fn change(operation: &mut Operation, change: &RouteChange) -> Result<(), Diagnostic> {

@@ -23,8 +23,8 @@ pub struct Takeover {
     pub take_port: bool,
     /// The old data directories are removed.
     pub remove_old: bool,
-    /// The operation has been finished already. Logs of earlier formats have such commands without this, as rejected ones.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// The operation has been finished already. Without this, a second `finish` is rejected.
+    #[serde(default)]
     pub is_late: bool,
 }
 

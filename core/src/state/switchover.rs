@@ -5,11 +5,13 @@ use pgleap_proto::traffic::{SlotAt, Timing};
 use pgleap_proto::{Code, Diagnostic};
 
 use super::Reply;
+use super::events::Event;
 use super::operation::{Operation, Status};
 use super::reason::Reason;
 use super::rejection::Rejection;
 use super::traffic::{FencingToken, FinishOrder, LastSwitchover, Side, Stage, Switchover};
-use super::transition::{EntryContext, enter, note, note_error};
+use super::transition::{EntryContext, enter, event, note, note_error};
+use crate::plan::TrafficTopology;
 
 /// The name under which an operator accepts that reads stay where they are, for as long as no server of the
 /// cluster that accepts writes can serve them.
@@ -51,9 +53,7 @@ pub(super) fn begin(
     to: Side,
     accepted: &[String],
 ) -> Result<Reply, Rejection> {
-    let Some(topology) = operation.plan.traffic_topology() else {
-        return Err(plan_too_old(operation));
-    };
+    let topology = topology(operation)?;
     if operation.traffic.writer == to {
         let why = Diagnostic::new(Code::AlreadySwitched, format!("the {to} cluster already accepts writes"));
         return Err(rejected(operation, why));
@@ -87,9 +87,10 @@ pub(super) fn begin(
         ..Switchover::requested(to, (entry.by, entry.at), accepted)
     });
     enter(operation, entry, Status::Switching);
-    let accepted =
+    let consent =
         if accepted.is_empty() { String::new() } else { format!("; accepted: {}", accepted.join(", ")) };
-    note(operation, entry, "", "switchover", &format!("switching writes to the {to} cluster{accepted}"));
+    let message = format!("switching writes to the {to} cluster{consent}");
+    operation.events.push(Event { accepted: accepted.to_vec(), ..event(entry, "", "switchover", message) });
     Ok(Reply::Operation { id: operation.id.clone() })
 }
 
@@ -307,12 +308,7 @@ pub(super) fn finish(
     takeover: super::Takeover,
 ) -> Result<Reply, Rejection> {
     super::same_host::check_finish(operation, takeover).map_err(|why| rejected(operation, why))?;
-    let Some(topology) = operation.plan.traffic_topology() else {
-        return Err(wrong_state(
-            operation,
-            "its plan was created by an older pgleap that did not support finish",
-        ));
-    };
+    let topology = topology(operation)?;
     if decommission && topology.leader(operation.traffic.writer.other()).what.is_remote() {
         let error = Diagnostic::new(Code::WrongOperationState, "pgleap cannot stop a remote node");
         let hint = if operation.plan.is_snapshot() && operation.traffic.writer == Side::New {
@@ -437,7 +433,7 @@ pub(super) fn wrong_state(operation: &Operation, why: &str) -> Rejection {
     rejected(operation, Diagnostic::new(Code::WrongOperationState, why))
 }
 
-pub(super) fn plan_too_old(operation: &Operation) -> Rejection {
-    let why = "its plan was created by an older pgleap that did not support switchover";
-    rejected(operation, Diagnostic::new(Code::PlanTooOld, why))
+/// Everything that takes part when traffic moves, or the rejection for a plan that has no route phase.
+pub(super) fn topology(operation: &Operation) -> Result<TrafficTopology, Rejection> {
+    operation.plan.traffic_topology().ok_or_else(|| wrong_state(operation, "its plan has no route phase"))
 }

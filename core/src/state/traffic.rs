@@ -8,7 +8,7 @@ use pgleap_proto::traffic::{SlotAt, Timing};
 use serde::{Deserialize, Serialize};
 
 use super::databases::Databases;
-use super::reason::{Reason, as_reason};
+use super::reason::Reason;
 use super::switchover::READS;
 pub use crate::plan::Side;
 
@@ -32,7 +32,6 @@ pub struct Traffic {
     /// Number of decisions so far.
     pub count: u64,
     /// The positions of the latest completed switchover. Empty: there was none, or they are unknown.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub positions: Vec<SlotAt>,
     /// The operator's order to finish. None: the operation has not been finished.
     pub finish: Option<FinishOrder>,
@@ -40,17 +39,13 @@ pub struct Traffic {
     pub timeline: u32,
     /// Timeline of the new primary when a failover was last adopted. 0: none was, or it was not known yet.
     pub new_timeline: u32,
-    /// How far the operation has come, once it has adopted a failover. Format 6 does not record that.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// How far the operation has come, once it has adopted a failover.
     pub adopted: Option<Readiness>,
     /// The databases that are joining or leaving the operation.
-    #[serde(skip_serializing_if = "Databases::is_empty")]
     pub databases: Databases,
     /// The steps of the poolers and balancers that are joining or leaving it.
-    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub routes: std::collections::BTreeMap<String, super::Verb>,
     /// Whether the lag limits have changed since the start.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_changed_limits: bool,
 }
 
@@ -92,7 +87,6 @@ pub struct Switchover {
     /// When it was requested.
     pub at: Timestamp,
     /// Why the latest attempt failed. Empty: none failed.
-    #[serde(flatten, with = "as_reason")]
     pub reason: Reason,
     /// Lines that prove it, such as the transactions that held up the pause.
     pub evidence: Vec<String>,
@@ -117,7 +111,7 @@ pub struct Switchover {
     /// What the operator accepted, by name.
     #[serde(default)]
     pub accepted: Vec<String>,
-    /// Attempt of the token with which the current attempt started. 0: an older coordinator started it.
+    /// Attempt of the token with which the current attempt started. 0: none has started.
     #[serde(default)]
     pub tried: u64,
     /// How long clients waited in each aborted attempt, in microseconds. None: unknown.
@@ -192,7 +186,6 @@ pub struct LastSwitchover {
     /// Number of attempts.
     pub tries: u32,
     /// Why the latest attempt failed. Empty: none failed.
-    #[serde(flatten, with = "as_reason")]
     pub reason: Reason,
     /// Lines that prove it.
     pub evidence: Vec<String>,
@@ -205,7 +198,7 @@ pub struct LastSwitchover {
     /// The parts of the wait, as coordinator and agents measured them.
     pub timings: Vec<Timing>,
     /// The notes of the agents.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub notes: Vec<String>,
 }
 
@@ -215,7 +208,7 @@ pub struct FinishOrder {
     /// Also stop the servers of the cluster that does not accept writes.
     pub decommission: bool,
     /// What happens on the hosts of the old cluster.
-    #[serde(default, skip_serializing_if = "super::Takeover::is_none")]
+    #[serde(default)]
     pub takeover: super::Takeover,
     /// Who ordered it.
     pub by: String,
@@ -227,7 +220,7 @@ mod tests {
     use crate::state::Command;
 
     #[test]
-    fn names_in_stored_json_stay_those_of_the_first_release() {
+    fn tokens_are_stored_as_tickets() {
         let command: Command = serde_json::from_str(r#"{"kind":"take-ticket","operation":"app-1"}"#).unwrap();
         assert_eq!(command, Command::TakeToken { operation: "app-1".into() });
         let token = FencingToken { term: 3, attempt: 7 };

@@ -161,10 +161,14 @@ pub(super) fn apply(
             enter(operation, entry, Status::Stopped(stop));
             Reply::Accepted
         }
-        (_, C::FailoverAdopted { plan, writer, timelines, readiness, reason, .. })
+        (_, C::FailoverAdopted { plan, writer, timelines, readiness, awaits_steps, reason, .. })
             if operation.may_adopt() =>
         {
-            adopted::adopted(operation, entry, (plan, *readiness), (*writer, *timelines, reason))?
+            adopted::check(operation, plan, *writer, *timelines, *readiness)?;
+            if *awaits_steps {
+                adopted::check_no_step_runs(operation, plan)?;
+            }
+            adopted::adopt(operation, entry, plan, *timelines, reason)
         }
         // The steps after a failover may wait for a host forever, and `cancel` is not possible.
         (Status::Running, C::Finish { decommission, takeover, .. })
@@ -385,12 +389,12 @@ pub(super) fn note_error(
     reason: &Reason,
     evidence: &[String],
 ) {
-    let (text, diagnostic) = reason.clone().into_parts();
-    let message = [&[text], evidence].concat().join("\n");
+    let message = [&[reason.text()], evidence].concat().join("\n");
+    let diagnostic = Some(Box::new(reason.diagnostic()));
     operation.events.push(Event { diagnostic, ..event(entry, step, kind, message) });
 }
 
-fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Event {
+pub(super) fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Event {
     Event {
         index: entry.position.index,
         at: entry.at,
@@ -399,6 +403,7 @@ fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: String) -> Ev
         kind: kind.to_owned(),
         message,
         diagnostic: None,
+        accepted: Vec::new(),
     }
 }
 

@@ -5,6 +5,7 @@ mod adoptions;
 mod bindings;
 mod documentation;
 mod durability;
+mod gaps;
 mod moves;
 mod plans;
 mod remote;

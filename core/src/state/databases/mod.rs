@@ -90,7 +90,7 @@ impl Pending {
 }
 
 impl Databases {
-    /// Whether nothing has happened, so that older releases can read the operation.
+    /// Whether nothing has happened.
     pub fn is_empty(&self) -> bool {
         *self == Databases::default()
     }

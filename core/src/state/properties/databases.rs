@@ -134,14 +134,8 @@ fn switchover_cancels_a_copy_only_with_consent() {
 }
 
 #[test]
-fn only_a_change_of_databases_needs_format_8() {
+fn a_snapshot_keeps_a_change_of_databases() {
     let (mut gate, found) = with_tenant();
-    let version = |gate: &Gate| {
-        let snapshot = gate.0.snapshot().unwrap();
-        assert_eq!(State::restore(&snapshot).unwrap(), gate.0);
-        serde_json::from_slice::<serde_json::Value>(&snapshot).unwrap()["version"].clone()
-    };
-    assert_eq!(version(&gate), 3);
     ask(&mut gate, &found, "app", Request::Suspend(LATE));
-    assert_eq!(version(&gate), 7);
+    assert_eq!(State::restore(&gate.0.snapshot().unwrap()).unwrap(), gate.0);
 }

@@ -169,7 +169,7 @@ fn plan_without_routing_rejects_traffic_commands() {
         let index = state.applied + 1;
         let refused =
             state.apply(position(index), &envelope(index, traffic("c-1".into(), what, 0))).unwrap_err();
-        assert!(refused.to_string().contains("older pgleap"), "{refused}");
+        assert!(refused.to_string().contains("no route phase"), "{refused}");
     }
 }
 
@@ -199,9 +199,9 @@ fn retired_cluster_is_stopped_only_on_request_and_last() {
     }
 }
 
-/// A log of format 11 can have a second `finish --remove-old`, which was rejected and has nobody's consent.
+/// Without `is_late`, a second `finish --remove-old` has nobody's consent.
 #[test]
-fn only_an_entry_of_format_12_reopens_a_finished_operation() {
+fn only_a_late_finish_reopens_a_finished_operation() {
     let mut steps = Gate::new().operation().plan.steps.clone();
     for (id, finish) in [("stop", Finish::StopNew), ("port", Finish::TakePort), ("remove", Finish::RemoveOld)]
     {
@@ -220,7 +220,7 @@ fn only_an_entry_of_format_12_reopens_a_finished_operation() {
             r#"{{"kind": "finish", "operation": "c-1", "decommission": false, "takeover": {{"take_port": false, "remove_old": {remove}}}}}"#
         );
         let command: Command = serde_json::from_str(&entry).unwrap();
-        assert_eq!((command.version() == 14, gate.apply(5, command).is_ok()), (remove == late, is_accepted));
+        assert_eq!(gate.apply(5, command).is_ok(), is_accepted);
         run_to_rest(&mut gate.0, "c-1");
         gate.0 = State::restore(&gate.0.snapshot().unwrap()).unwrap();
         assert_eq!(gate.operation().steps["remove"].state == StepState::Done, is_removed, "{remove}");

@@ -29,7 +29,8 @@ pub(super) fn failover(gate: &Gate, to: &str, timeline: u32) -> Command {
         plan,
         writer,
         timelines: [1, timeline],
-        readiness: Some(Readiness::Reached),
+        readiness: Readiness::Reached,
+        awaits_steps: false,
         reason: to.into(),
     }
 }
@@ -95,30 +96,6 @@ fn second_failover_restarts_running_steps() {
 }
 
 #[test]
-fn entries_and_snapshots_of_format_6_keep_their_meaning() {
-    let in_format_6 = |command| {
-        let entry = String::from_utf8(envelope(5, command).encode().unwrap()).unwrap();
-        let entry = entry.replace(r#""readiness":"reached","#, "").replace(r#","create":false"#, "");
-        let command = Envelope::decode(entry.as_bytes()).unwrap().command;
-        assert_eq!(command.version(), 8);
-        command
-    };
-    let mut gate = ready(Side::Old);
-    gate.apply(5, in_format_6(failover(&gate, "new-1", 2))).unwrap();
-    let attempt = gate.start_step("route.subscribe", Verb::Do);
-    let snapshot = gate.0.snapshot().unwrap();
-    assert!(snapshot.starts_with(br#"{"version":5,"#));
-    let mut gate = Gate(State::restore(&snapshot).unwrap());
-    let second = in_format_6(failover(&gate, "new-0", 3));
-    assert_rejected(&mut gate, second.clone());
-    gate.end_step("route.subscribe", attempt, done());
-    gate.apply(5, second).unwrap();
-    gate.apply(5, failover(&gate, "new-1", 4)).unwrap();
-    run_to_rest(&mut gate.0, "c-1");
-    assert_eq!(gate.operation().status, Status::Ready);
-}
-
-#[test]
 fn lost_pooler_host_can_be_abandoned_after_a_failover() {
     const LOST: &str = "route.stage_pooler/pool-0";
     let mut gate = failed_over(Side::New);
@@ -145,13 +122,13 @@ fn early_failover(operation: &Operation, side: Side) -> Command {
     let (timelines, writer, before) = ([old.timeline, new.timeline], Side::Old, &operation.plan);
     let adoption = Adoption { old, new, writer, was_equal: false };
     let plan = Arc::new(adoption.early_plan(before, &before.traffic_topology().unwrap(), |_| false).unwrap());
-    let readiness = Some(Readiness::NotYet);
     Command::FailoverAdopted {
         operation: "c-1".into(),
         plan,
         writer,
         timelines,
-        readiness,
+        readiness: Readiness::NotYet,
+        awaits_steps: false,
         reason: String::new(),
     }
 }
@@ -230,7 +207,6 @@ fn changed_lag_limits_reach_the_standbys_and_survive_a_failover() {
     let change =
         crate::state::RouteChange { steps, shared_hosts: Default::default(), lag_limits: Some(limits) };
     let command = Command::ChangeRoutes { operation: "c-1".into(), change: Box::new(change) };
-    assert_eq!(command.version(), 17);
     gate.apply(5, command).unwrap();
     let mut next = next_steps(&gate);
     next.sort();

@@ -43,18 +43,3 @@ fn old_data_is_not_removed_while_it_has_the_writes() {
         ready().apply(5, Command::Finish { operation: "c-1".into(), decommission: false, takeover }).is_err()
     );
 }
-
-#[test]
-fn only_such_plans_need_the_new_format() {
-    let mut cluster = testing::healthy().cluster;
-    cluster.copy = Some(Default::default());
-    let case = testing::of(cluster);
-    let copy = crate::plan::build(&case.cluster, &case.facts, "c-1", "pgleap_0123ab").unwrap();
-    for (state, version) in
-        [(started(copy.steps), 10), (ready().0, 9), (started(crate::plan::tests::move_plan_on_17().steps), 3)]
-    {
-        let bytes = state.snapshot().unwrap();
-        assert_eq!(serde_json::from_slice::<serde_json::Value>(&bytes).unwrap()["version"], version);
-        assert_eq!(State::restore(&bytes).unwrap(), state);
-    }
-}

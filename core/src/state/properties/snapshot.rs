@@ -1,22 +1,22 @@
-//! Operations with `method = "snapshot"`, and storage format 17.
+//! Operations with `method = "snapshot"`.
 
 use super::*;
 use crate::check::testing::of_file;
 use crate::deletions::{Extent, extent, list};
-use crate::fleet::samples::{REMOTE, SNAPSHOT};
+use crate::fleet::samples::SNAPSHOT;
 
-fn begin(fleet: &str) -> (u32, Gate) {
-    let case = of_file(fleet);
+fn begin() -> Gate {
+    let case = of_file(SNAPSHOT);
     let built = crate::plan::build(&case.cluster, &case.facts, "c-1", "pgleap_0123ab").unwrap();
     let plan = plan("c", built.for_log(Default::default()).steps);
     let start = envelope(1, Command::StartOperation { id: "c-1".into(), plan, generation: 0 });
     let mut state = State::default();
     state.apply(position(1), &Envelope::decode(&start.encode().unwrap()).unwrap()).unwrap();
-    (start.command.version(), Gate(state))
+    Gate(state)
 }
 
 fn ready(writer: Side) -> Gate {
-    let (_, mut gate) = begin(SNAPSHOT);
+    let mut gate = begin();
     run_to_rest(&mut gate.0, "c-1");
     let mut operation = gate.operation().clone();
     operation.traffic.writer = writer;
@@ -35,17 +35,9 @@ fn is_removed(gate: &Gate) -> bool {
 const REMOVE: Takeover = Takeover { take_port: false, remove_old: true, is_late: false };
 
 #[test]
-fn only_snapshots_need_format_17() {
-    for (fleet, versions) in [(SNAPSHOT, (19, 15)), (REMOTE, (18, 14))] {
-        let (command, Gate(mut state)) = begin(fleet);
-        run_to_rest(&mut state, "c-1");
-        let snapshot = String::from_utf8(state.snapshot().unwrap()).unwrap();
-        assert_eq!(command, versions.0);
-        assert!(snapshot.starts_with(&format!("{{\"version\":{},", versions.1)));
-        // Without these actions, the snapshot is one that format 16 wrote.
-        assert_eq!(snapshot.contains("ProviderTask"), fleet == SNAPSHOT);
-        assert_eq!(State::restore(snapshot.as_bytes()).unwrap(), state);
-    }
+fn a_snapshot_of_the_state_keeps_the_tasks_of_a_provider() {
+    let Gate(state) = ready(Side::Old);
+    assert_eq!(State::restore(&state.snapshot().unwrap()).unwrap(), state);
 }
 
 #[test]
@@ -87,7 +79,7 @@ fn the_old_instance_is_deleted_only_on_request_and_through_the_gate() {
 
 #[test]
 fn the_new_node_matters_only_once_it_runs_and_replicates() {
-    let (_, mut gate) = begin(SNAPSHOT);
+    let mut gate = begin();
     let mut started: Vec<String> = Vec::new();
     while let Some(StepToRun { id, verb }) = runnable(gate.operation()).into_iter().next() {
         let Ok(Reply::Started { attempt, .. }) = gate.apply(5, start_step("c-1", &id, verb)) else {

@@ -203,7 +203,7 @@ fn cancelling_a_rollout_cancels_queued_operations() {
 }
 
 #[test]
-fn shared_host_delays_no_operation_and_needs_newer_coordinators() {
+fn shared_host_delays_no_operation() {
     let hosts = (0..CLUSTERS).map(|n| [0, n + 1]).collect();
     let mut world = World::new(Setup { hosts, operations: None, per_rack: None, windows: false });
     let start = |world: &World, cluster: usize, shared: &[&str]| {
@@ -211,17 +211,9 @@ fn shared_host_delays_no_operation_and_needs_newer_coordinators() {
             .for_log(shared.iter().map(|&host| host.into()).collect());
         Command::StartOperation { id: format!("c{cluster}-1"), plan: plan.into(), generation: 1 }
     };
-    let snapshot = |world: &World| {
-        let bytes = world.state.snapshot().unwrap();
-        assert_eq!(State::restore(&bytes).unwrap(), world.state);
-        serde_json::from_slice::<serde_json::Value>(&bytes).unwrap()["version"].clone()
-    };
-    let (first, second) = (start(&world, 0, &[]), start(&world, 1, &["h0"]));
-    assert_eq!((first.version(), second.version()), (3, 7));
-    world.apply(first).unwrap();
-    assert_eq!(snapshot(&world), 3);
-    let as_of_a_release = world.apply(start(&world, 1, &[]));
-    assert!(matches!(as_of_a_release, Err(Rejection::HostBusy { .. })), "{as_of_a_release:?}");
-    world.apply(second).unwrap();
-    assert_eq!(snapshot(&world), 4);
+    world.apply(start(&world, 0, &[])).unwrap();
+    let unshared = world.apply(start(&world, 1, &[]));
+    assert!(matches!(unshared, Err(Rejection::HostBusy { .. })), "{unshared:?}");
+    world.apply(start(&world, 1, &["h0"])).unwrap();
+    assert_eq!(State::restore(&world.state.snapshot().unwrap()).unwrap(), world.state);
 }
