@@ -5,33 +5,43 @@ use pgleap_system::error::{Result, WithContext};
 
 use super::sql::{Session, ident};
 
-/// Which functions a database has.
+/// Which functions a database has for the agent's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Installed {
-    /// The release that started the operation did not replicate DDL.
+    /// The operation does not replicate DDL, or the database has not been migrated yet.
     Nothing,
-    /// Version 1, of release d7a66c2.
-    Previous,
-    /// Version 2 or later. The agent can call these, also before they are migrated.
+    /// Those of [`ddl::VERSION`].
     Current,
 }
 
-/// The version of the SQL in the operation's schema, or 0 if there is none. The first two have no stored number.
-pub async fn version(session: &Session, schema: &str) -> Result<i32> {
-    let sql = "SELECT coalesce(\
-        (SELECT substring(prosrc FROM '[0-9]+')::int FROM pg_proc WHERE oid = to_regproc($1 || '.sql_version')), \
-        CASE WHEN to_regclass($1 || '.ddl') IS NULL THEN 0 WHEN to_regclass($1 || '.state') IS NULL THEN 1 ELSE 2 END)";
-    let row = session.fetch_one(sql, &[&ident(schema)]).await;
-    Ok(row.with_context(|| format!("could not read the version of schema \"{schema}\""))?.get(0))
+/// The version that the operation's schema declares.
+pub async fn declared_version(session: &Session, schema: &str) -> Result<Option<i32>> {
+    let sql = "SELECT substring(prosrc FROM '[0-9]+')::int FROM pg_proc WHERE oid = to_regproc($1 || '.sql_version')";
+    let rows = session.fetch(sql, &[&ident(schema)]).await;
+    let rows = rows.with_context(|| format!("could not read the version of schema \"{schema}\""))?;
+    Ok(rows.first().and_then(|row| row.get(0)))
 }
 
 /// Inspects the operation's schema.
 pub async fn installed(session: &Session, schema: &str) -> Result<Installed> {
-    Ok(match version(session, schema).await? {
-        0 => Installed::Nothing,
-        1 => Installed::Previous,
-        _ => Installed::Current,
-    })
+    let is_current = declared_version(session, schema).await? == Some(ddl::VERSION);
+    Ok(if is_current { Installed::Current } else { Installed::Nothing })
+}
+
+/// Whether the schema has the functions that may be called before a migration. `docs/design/ddl.md` lists them.
+pub async fn has_functions(session: &Session, schema: &str) -> Result<bool> {
+    has_table(session, schema, "state").await
+}
+
+/// Whether the operation records DDL, in the schema's table `ddl`.
+pub async fn is_recorded(session: &Session, schema: &str) -> Result<bool> {
+    has_table(session, schema, "ddl").await
+}
+
+async fn has_table(session: &Session, schema: &str, table: &str) -> Result<bool> {
+    let table = format!("{}.{table}", ident(schema));
+    let row = session.fetch_one("SELECT to_regclass($1) IS NOT NULL", &[&table]).await;
+    Ok(row.with_context(|| format!("could not look up table {table}"))?.get(0))
 }
 
 /// Whether the schema is a superuser's or the remote login's, and has pgleap's functions for a resynchronization.

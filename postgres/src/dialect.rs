@@ -33,9 +33,9 @@ impl Dialect {
 }
 
 /// The text of a statement, or a prepared one.
-pub trait Sql {
+pub trait Sql: Sync {
     /// What the driver gets.
-    type Adapted: ToStatement + ToOwned + ?Sized;
+    type Adapted: ToStatement + ToOwned<Owned: Send> + Sync + ?Sized;
 
     /// See [`Dialect::adapt`].
     fn adapted(&self, dialect: Dialect) -> Cow<'_, Self::Adapted>;

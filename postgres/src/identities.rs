@@ -138,7 +138,7 @@ pub async fn wait_for_older_changes(
 }
 
 /// Removes the event trigger and restores the replica identities of the tables. Succeeds if there is no
-/// trigger, since older agents created none.
+/// trigger.
 pub async fn let_go(session: &Session, publication: &str, database: &str, report: &Reporter) -> Result<()> {
     let context = || format!("could not drop event trigger \"{publication}\" in database \"{database}\"");
     session.batch_execute(&identity::drop_trigger(publication)).await.with_context(context)?;

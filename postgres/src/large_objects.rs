@@ -9,6 +9,7 @@ use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use tokio_postgres::error::SqlState;
 
 use super::catalog_writes;
 use super::encoding::Charset;
@@ -78,13 +79,11 @@ pub async fn are_within_limits(session: &Session) -> Result<bool> {
         .get(0))
 }
 
-/// The error of [`versions`].
-pub const OVER_LIMIT: &str = "there are too many large objects to copy";
-
-/// The version of each object.
+/// The version of each object. If there are too many, the error has the SQLSTATE `PROGRAM_LIMIT_EXCEEDED`.
 pub async fn versions(session: &Session) -> Result<HashMap<u32, i64>> {
     if !are_within_limits(session).await? {
-        return Err(StepError::new(Code::HandoverFailed, OVER_LIMIT));
+        return Err(StepError::new(Code::HandoverFailed, "there are too many large objects to copy")
+            .with_sqlstate(&SqlState::PROGRAM_LIMIT_EXCEEDED));
     }
     let rows =
         session.fetch(&readable(session, concat!("SELECT m.oid, ", version!(), objects!())), &[]).await;

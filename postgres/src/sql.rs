@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pgleap_common::pg_version::PgVersion;
 
 use crate::Server;
@@ -187,32 +188,33 @@ impl Session {
     /// As `query`, but prepares the statement only once in this session. Use it for statements that run
     /// often, or while clients wait. Use it for catalogs only, since a plan may be outdated after a change of
     /// a user's table.
-    pub async fn fetch(
-        &self,
-        sql: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
-        self.client.query(&self.ready(sql).await?, parameters).await
+    pub fn fetch<'a>(
+        &'a self,
+        sql: &'a str,
+        parameters: &'a [&'a (dyn ToSql + Sync)],
+    ) -> BoxFuture<'a, std::result::Result<Vec<Row>, tokio_postgres::Error>> {
+        Box::pin(async move { self.client.query(&self.ready(sql).await?, parameters).await })
     }
 
     /// As [`Session::fetch`], for exactly one row.
-    pub async fn fetch_one(
-        &self,
-        sql: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> std::result::Result<Row, tokio_postgres::Error> {
-        self.client.query_one(&self.ready(sql).await?, parameters).await
+    pub fn fetch_one<'a>(
+        &'a self,
+        sql: &'a str,
+        parameters: &'a [&'a (dyn ToSql + Sync)],
+    ) -> BoxFuture<'a, std::result::Result<Row, tokio_postgres::Error>> {
+        Box::pin(async move { self.client.query_one(&self.ready(sql).await?, parameters).await })
     }
 }
 
 macro_rules! adapted {
     ($($name:ident($sql:ty $(, $parameters:ident: $of:ty)?) -> $result:ty;)*) => {
-        /// The driver's methods, which first [adapt](Dialect::adapt) the statement.
+        /// The driver's methods, which first [adapt](Dialect::adapt) the statement. Their futures are boxed, or the
+        /// compiler would prove them `Send` and generate them again for every caller.
         impl Session {
             $(
                 #[doc = concat!("See [`Client::", stringify!($name), "`].")]
-                pub async fn $name(&self, sql: &$sql $(, $parameters: $of)?) -> Result<$result, tokio_postgres::Error> {
-                    self.client.$name(&*sql.adapted(self.dialect) $(, $parameters)?).await
+                pub fn $name<'a>(&'a self, sql: &'a $sql $(, $parameters: &'a $of)?) -> BoxFuture<'a, Result<$result, tokio_postgres::Error>> {
+                    Box::pin(async move { self.client.$name(&*sql.adapted(self.dialect) $(, $parameters)?).await })
                 }
             )*
         }
@@ -221,12 +223,12 @@ macro_rules! adapted {
 
 adapted! {
     batch_execute(str) -> ();
-    execute((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> u64;
+    execute((impl Sql + ?Sized), parameters: [&'a (dyn ToSql + Sync)]) -> u64;
     prepare(str) -> Statement;
-    query((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Vec<Row>;
-    query_one((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Row;
-    query_opt((impl Sql + ?Sized), parameters: &[&(dyn ToSql + Sync)]) -> Option<Row>;
-    query_typed(str, parameters: &[(&(dyn ToSql + Sync), Type)]) -> Vec<Row>;
+    query((impl Sql + ?Sized), parameters: [&'a (dyn ToSql + Sync)]) -> Vec<Row>;
+    query_one((impl Sql + ?Sized), parameters: [&'a (dyn ToSql + Sync)]) -> Row;
+    query_opt((impl Sql + ?Sized), parameters: [&'a (dyn ToSql + Sync)]) -> Option<Row>;
+    query_typed(str, parameters: [(&'a (dyn ToSql + Sync), Type)]) -> Vec<Row>;
 }
 
 impl Deref for Session {

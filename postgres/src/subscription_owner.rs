@@ -60,8 +60,8 @@ pub async fn create(session: &Session, name: &str) -> Result<()> {
 }
 
 /// Makes the role of this name the owner of all subscriptions of this name, in every database. A running
-/// worker then starts again. Older agents made the superuser the owner. Returns the databases with a changed
-/// subscription. Does nothing on a standby.
+/// worker then starts again. A fence needs this, because another owner could not write behind it. Returns the
+/// databases with a changed subscription. Does nothing on a standby.
 pub async fn bring_over(node: &Node, session: &Session, name: &str) -> Result<Vec<String>> {
     let rows = session.fetch(OF_OTHERS, &[&name]).await;
     let rows = rows.with_context(|| format!("could not read the owner of subscription \"{name}\""))?;

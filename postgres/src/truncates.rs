@@ -13,7 +13,7 @@ fn unwatched(schema: &str) -> String {
     format!("SELECT unnest({}.unwatched(ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r')))", ident(schema))
 }
 
-/// Earlier releases have installed no such functions.
+/// A schema that is missing or incomplete has no triggers either.
 async fn is_installed(session: &Session, schema: &str) -> Result<bool> {
     let row =
         session.fetch_one("SELECT to_regproc($1 || '.watch_tables') IS NOT NULL", &[&ident(schema)]).await;

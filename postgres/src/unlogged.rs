@@ -8,6 +8,7 @@ use pgleap_proto::handover::MAX_UNLOGGED_BYTES;
 use pgleap_proto::traffic::{RowBatch, UnloggedTable};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 
 use super::sql::{Session, ident};
 
@@ -47,14 +48,12 @@ pub async fn list_as(session: &Session, is_superuser: bool) -> Result<(Vec<Unlog
     Ok((rows.iter().map(table).collect(), rows.iter().map(|row| row.get::<_, i64>(3).unsigned_abs()).sum()))
 }
 
-/// The error of [`within_limit`].
-pub const OVER_LIMIT: &str = "the unlogged tables are too large to copy";
-
-/// The tables, if they are small enough to be copied.
+/// The tables, if they are small enough to be copied. Otherwise the error has the SQLSTATE `PROGRAM_LIMIT_EXCEEDED`.
 pub async fn within_limit(session: &Session) -> Result<Vec<UnloggedTable>> {
     let (tables, bytes) = list(session).await?;
     if bytes > MAX_UNLOGGED_BYTES {
-        return Err(StepError::new(Code::HandoverFailed, OVER_LIMIT));
+        return Err(StepError::new(Code::HandoverFailed, "the unlogged tables are too large to copy")
+            .with_sqlstate(&SqlState::PROGRAM_LIMIT_EXCEEDED));
     }
     Ok(tables)
 }

@@ -203,6 +203,7 @@ mod tests {
             scheduler: None,
             writer: Some(writer),
             lag: Ok(Lag { bytes: 100, ms: 200 }),
+            awaits_resync: false,
             marks: Vec::new(),
             apply: Vec::new(),
         }

@@ -14,10 +14,8 @@ use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::side::Side;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
-use tokio::time::Instant;
 
 use super::in_flight::InFlight;
-use crate::replication::globals::{self, legacy};
 
 /// The longest time for which one heartbeat may delay a fence.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,17 +24,11 @@ const CONNECT_WAIT: Duration = Duration::from_millis(500);
 /// Timeout for opening a session.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After checking for changes of roles, wait this many times as long as the check took. With thousands of
-/// roles a check is slow, and the server has other work.
-const BACKOFF_FACTOR: u32 = 50;
-
 /// The sessions for the heartbeat of one primary.
 #[derive(Default)]
 pub struct HeartbeatWriter {
     sessions: HashMap<String, Arc<Session>>,
     connecting: InFlight<String, Result<Session>>,
-    /// Changes of roles are not checked before this time.
-    next_share: Option<Instant>,
 }
 
 impl HeartbeatWriter {
@@ -63,7 +55,6 @@ impl HeartbeatWriter {
         let Some(_may) = crate::switchover::may_write(node, any).await? else {
             return Ok(None);
         };
-        self.share(tag, side, databases).await;
         Ok(Some(self.write(node, tag, side, databases).await.into_iter().collect()))
     }
 
@@ -77,22 +68,6 @@ impl HeartbeatWriter {
     ) -> Vec<Result<()>> {
         self.open(node, databases, CONNECT_TIMEOUT).await;
         self.write(node, tag, side, databases).await
-    }
-
-    /// Records what has changed in roles and the like, if the operation still has the table `shared`.
-    async fn share(&mut self, tag: &str, side: Side, databases: &[String]) {
-        if self.next_share.is_some_and(|until| Instant::now() < until) {
-            return;
-        }
-        let home = globals::home(databases.iter().map(String::as_str));
-        let Some(session) = home.and_then(|home| self.sessions.get(home)) else { return };
-        let begun = Instant::now();
-        let shared =
-            tokio::time::timeout(2 * STATEMENT_TIMEOUT, legacy::share(session, tag, side.name())).await;
-        self.next_share = Some(Instant::now() + begun.elapsed() * BACKOFF_FACTOR);
-        if let Ok(Err(error)) = shared {
-            tracing::warn!(reason = %error, "could not replicate changes of roles");
-        }
     }
 
     /// Opens the missing sessions. The write reports the sessions that could not be opened.

@@ -26,8 +26,14 @@ struct Reading {
     at_us: i64,
     /// The time of each cluster's row, on that cluster's clock.
     rows: Vec<(Side, i64)>,
-    /// A table that lacks rows, however recent the marker is.
-    incomplete: Option<String>,
+    /// What lacks rows, however recent the marker is.
+    incomplete: Option<Incomplete>,
+}
+
+enum Incomplete {
+    /// Describes the table, index or gap.
+    Resync(String),
+    Maintenance,
 }
 
 #[derive(Default)]
@@ -85,12 +91,22 @@ impl Markers {
         match self.databases.get(database) {
             Some(Database { error: Some(error), .. }) => Some(error.clone()),
             Some(Database { newest: Some(reading), .. }) if now_us() - reading.at_us <= STALE_US => {
-                let what = reading.incomplete.as_ref()?;
-                let state = if what == "maintenance" { "running" } else { "being resynchronized" };
+                let (what, state) = match reading.incomplete.as_ref()? {
+                    Incomplete::Resync(what) => (what.as_str(), "being resynchronized"),
+                    Incomplete::Maintenance => ("maintenance", "running"),
+                };
                 Some(format!("{what} in database \"{database}\" is {state} on node {}", node.name))
             }
             _ => Some(format!("{}: the database has not responded", failure(node, database))),
         }
+    }
+
+    /// Whether the [problem](Markers::problem) of the database is a resynchronization.
+    pub fn awaits_resync(&self, database: &str) -> bool {
+        let Some(Database { newest: Some(reading), error: None, .. }) = self.databases.get(database) else {
+            return false;
+        };
+        now_us() - reading.at_us <= STALE_US && matches!(reading.incomplete, Some(Incomplete::Resync(_)))
     }
 }
 
@@ -115,16 +131,17 @@ async fn read(kept: &mut Option<Session>, node: &Node, database: &str, tag: &str
          WHERE isfinite(at)"
     );
     let rows = session.fetch(&statement, &[&format!("{schema}.state")]).await.with_context(context)?;
-    let mut incomplete: Option<String> = None;
+    let mut incomplete = None;
     if rows.first().is_some_and(|row| row.get(2)) {
         let statement = format!(
-            "SELECT coalesce('table ' || (settings ->> 'table'), \
-               CASE tag WHEN 'GAP' THEN 'a gap' WHEN 'MAINTENANCE' THEN 'maintenance' \
-                 ELSE 'index ' || (facts ->> 'object') END) FROM {schema}.ddl \
+            "SELECT tag = 'MAINTENANCE', coalesce('table ' || (settings ->> 'table'), \
+               CASE tag WHEN 'GAP' THEN 'a gap' ELSE concat('index ', facts ->> 'object') END) FROM {schema}.ddl \
              WHERE outcome <> 'done' AND {IS_INCOMPLETE} LIMIT 1"
         );
-        incomplete =
-            session.fetch(&statement, &[]).await.with_context(context)?.first().map(|row| row.get(0));
+        let found = session.fetch(&statement, &[]).await.with_context(context)?;
+        incomplete = found
+            .first()
+            .map(|row| if row.get(0) { Incomplete::Maintenance } else { Incomplete::Resync(row.get(1)) });
     }
     let times = rows.iter().filter_map(|row| {
         let side = [Side::Old, Side::New].into_iter().find(|side| side.name() == row.get::<_, &str>(0))?;

@@ -182,7 +182,7 @@ impl Monitor {
             }
         };
         // A primary that accepts writes has no such rows, whatever was known before.
-        if let Some(monitored) = monitored.filter(|_| reply.fenced) {
+        if let Some(monitored) = monitored.clone().filter(|_| reply.fenced) {
             reply.strays = monitored.local_rows(&reply.confirmed);
             if request.read_ddl {
                 tasks::ddl::list(monitored.clone()).await?;
@@ -191,10 +191,11 @@ impl Monitor {
                 let _ = tasks::ddl::list(monitored.clone()).await;
             }
             reply.conditions = monitored.conditions();
-            reply.ddl = reply.conditions.iter().map(|one| one.released(&monitored.cluster.tag)).collect();
             tasks::own_slots::report(&monitored, &mut reply);
+        } else if let Some(monitored) = monitored {
+            reply.conditions = monitored.conditions();
+            reply.conditions.retain(|one| one.is(Code::MigrationDelayed));
         }
-        reply.adopts_failovers = true;
         reply.comparisons = record::latest(&self.config.state_dir, &request.operation);
         reply.wal = self.wal.last_observed(&request.operation, &node.name);
         if let Some(cluster) = &request.cluster {
@@ -214,6 +215,7 @@ fn observed(sample: Sample) -> ObserveReply {
         lag_bytes,
         lag_ms,
         reason,
+        lag_awaits_resync: sample.awaits_resync,
         writer: sample.writer.map(Side::message).unwrap_or_default(),
         ..Default::default()
     };

@@ -27,6 +27,7 @@ pub(super) enum Source {
     Globals,
     Consumers,
     Hazards(String),
+    Migration(String),
     Ranges(String),
     Repair(String),
     Slot(String),

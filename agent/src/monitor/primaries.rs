@@ -201,7 +201,8 @@ impl Poller {
         let client = match &mut self.client {
             Some(client) => client,
             None => {
-                let client = peer_client::connect(&self.leader.agent, &host, &self.tls).await?;
+                let client =
+                    peer_client::connect_for_leadership(&self.leader.agent, &host, &self.tls).await?;
                 self.client.insert(client)
             }
         };

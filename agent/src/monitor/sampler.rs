@@ -35,6 +35,8 @@ pub struct Sample {
     pub writer: Option<Side>,
     /// How far the node is behind that cluster, or why that is unknown.
     pub lag: Result<Lag, String>,
+    /// Whether the lag is unknown because a table is being resynchronized.
+    pub awaits_resync: bool,
     /// For each database with known marker rows: the node has everything older than this time on this agent's
     /// clock.
     pub marks: Vec<(String, i64)>,
@@ -151,9 +153,13 @@ impl Sampler {
         let Ok(server) = &sample.server else { return sample };
         let pending = self.pending.as_ref().filter(|_| sample.writer != Some(self.side));
         let mut problem = pending.map(|name| format!("database \"{name}\" is being copied or is suspended"));
+        let mut awaits_resync = false;
         let mut databases = Vec::new();
         for SideDatabase { database, .. } in cluster.databases.into_iter().filter(|_| !self.is_write_owner) {
-            problem = problem.or_else(|| self.markers.problem(&node, &database));
+            if problem.is_none() {
+                problem = self.markers.problem(&node, &database);
+                awaits_resync = self.markers.awaits_resync(&database);
+            }
             let mark_us = self.markers.mark_us(&database, primaries);
             sample.marks.extend(mark_us.map(|at_us| (database.clone(), at_us)));
             let origin = server.origins.iter().find(|at| at.database == database).map(|at| Lsn(at.lsn));
@@ -163,7 +169,11 @@ impl Sampler {
             NodeProgress { side: self.side, in_recovery: server.in_recovery, lsn: server.lsn, databases };
         sample.lag = match (writer, problem) {
             (Err(why), _) => Err(why),
-            (Ok(_), Some(problem)) => Err(self.delayed(&node).await.unwrap_or(problem)),
+            (Ok(_), Some(problem)) => {
+                let delayed = self.delayed(&node).await;
+                sample.awaits_resync = awaits_resync && delayed.is_none();
+                Err(delayed.unwrap_or(problem))
+            }
             (Ok(writer), None) => lag::hybrid(sample.at_us, &own, &writer),
         };
         sample
@@ -189,6 +199,7 @@ impl Sampler {
             scheduler: state.and_then(|state| state.scheduler),
             writer: None,
             lag: Err(server.as_ref().err().map_or(reason, String::as_str).to_owned()),
+            awaits_resync: false,
             marks: Vec::new(),
             apply: Vec::new(),
             server,

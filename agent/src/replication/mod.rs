@@ -7,7 +7,7 @@ pub mod definitions;
 pub mod globals;
 pub mod large_objects;
 pub mod link;
-pub mod migration;
+pub mod migrate;
 pub mod resync;
 pub mod saving;
 pub mod throughput;

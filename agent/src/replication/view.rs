@@ -133,9 +133,8 @@ impl View {
         self.pick(&database.reverse_slot, &database.forward_slot)
     }
 
-    /// Returns the state of this cluster's primary, which is the subscriber. An older agent fenced only the
-    /// client authentication file. In that case this function closes the databases, too, after it has made
-    /// sure that the apply workers can continue.
+    /// Returns the state of this cluster's primary, which is the subscriber. If its fence has only the client
+    /// authentication file, this first closes the databases, after it has made sure that the apply workers can continue.
     pub async fn close_databases(&self, session: &Session) -> Result<State> {
         let state = fence::state_by(session).await?;
         let operation = &self.cluster.operation;

@@ -39,7 +39,7 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
         call.records.remove(&call.token.operation)?;
     }
     pgleap_common::failpoint::reach("side.aborted").await.with_context(|| "could not abort the attempt")?;
-    Ok(AbortReply { notes, unopened: request.unopened })
+    Ok(AbortReply { notes })
 }
 
 /// Refuses to abandon a cluster that was opened to clients. Only Lead lifts this cluster's fence, and

@@ -9,7 +9,7 @@ use futures::future::{join, try_join, try_join_all, try_join3};
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
-use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::wait::Wait;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,6 +25,7 @@ const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
+    let handover = Some(required(&request.handover, "handover")?).filter(|all| !handover::is_empty(all));
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));
     let held = pgleap_host::fence::hold(target.view.node()).await;
     // Sets the timeout first in each session, so that the server cancels every later wait in time.
@@ -51,7 +52,6 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
     let (mut applied, running, woken) = followed?;
     let has_merged = globals::after_mark(target, merged?, request.refuse_left_ddl).await?;
     watch.lap("mark");
-    let handover = request.handover.as_ref().filter(|handover| !handover::is_empty(handover));
     if let Some(handover) = handover {
         handover::receive(&call.primary(view, sessions, &target.options), &target.link, handover).await?;
         watch.lap("handover");
@@ -65,18 +65,12 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
     }
     let stop = async {
         let source = wait_for_confirmation(target, Lsn(request.lsn), woken, limit.restarted()).await?;
-        if let Some(source) = source.counters {
-            counters::catch_up(target, source, limit.restarted()).await?;
-        }
+        counters::catch_up(target, source.counters, limit.restarted()).await?;
         watch.lap("confirmed");
         own_subscriptions::disable(view, &target.sessions).await?;
         // A worker that could still commit is a reason to abort, so it is waited for before the decision.
         // One of pglogical does not notice that its subscription is disabled.
-        let which = if request.workers_may_linger && !view.node().pglogical {
-            Workers::InTransaction
-        } else {
-            Workers::All
-        };
+        let which = if view.node().pglogical { Workers::All } else { Workers::InTransaction };
         workers::end(view, session, which, limit).await?;
         workers::last_commit(session).await
     };
@@ -103,8 +97,10 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
 /// clients, and after a `TRUNCATE … RESTART IDENTITY`, which sets sequences back here, too.
 async fn follow_to_mark(target: &Target, request: &SettleRequest, limit: Wait) -> Result<()> {
     let (row, mark) = (target.view.other_row(), request.mark);
-    let positions =
-        &sequences::positions(&target.sequences, &request.sequences, request.sequence_positions.as_ref())?;
+    let positions = &sequences::positions(
+        &target.sequences,
+        required(&request.sequence_positions, "sequence_positions")?,
+    )?;
     // One session at a time polls. All of them together would take CPU time from the apply workers.
     let turn = &tokio::sync::Mutex::new(());
     let databases = target.sessions.0.iter().zip(&target.marks).zip(&target.writers).zip(&target.left_ddl);

@@ -20,8 +20,8 @@ pub(super) async fn put_ahead(target: &Target, source: Counters, limit: Wait) ->
 /// In the pause: consumes what the source has consumed beyond that lead. `source` is from after its fence.
 pub(super) async fn catch_up(target: &Target, source: Counters, limit: Wait) -> Result<()> {
     let session = target.sessions.any()?;
-    let source = target.counters.map_or(source, |own| counters::attainable(session, own, source));
-    if target.counters.is_some_and(|own| !counters::is_behind(own, source)) {
+    let source = counters::attainable(session, target.counters, source);
+    if !counters::is_behind(target.counters, source) {
         return Ok(());
     }
     advance(

@@ -15,8 +15,7 @@ pub(super) async fn before_mark(target: &Target) -> Result<Report> {
 /// Finishes what had to wait for the last DDL. With `refuse`, fails if a change is still missing. Returns whether
 /// either merge may have written.
 pub(super) async fn after_mark(target: &Target, before: Report, refuse: bool) -> Result<bool> {
-    // Without a digest nothing was pulled, but the table `shared` may have been dropped since.
-    if !before.unfinished && !before.digest.is_empty() && !target.globals.has_placeholder().await? {
+    if !before.unfinished && !target.globals.has_placeholder().await? {
         return Ok(!before.is_unchanged);
     }
     let report = target.globals.merge(target.sessions.any()?, Pass::Last).await?;

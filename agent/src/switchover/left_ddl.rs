@@ -3,6 +3,7 @@
 
 use pgleap_common::statements::ddl::{COMPARE, GAP, MAINTENANCE, REINDEX, RESYNC};
 use pgleap_host::upgrade::altered_settings::NOTICE_PREFIX;
+use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{ident, literal};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Statement;
@@ -11,7 +12,7 @@ use super::STATUS_HINT;
 use super::sessions::Database;
 use crate::replication::view::View;
 
-/// The condition for rows of the table `ddl`. A switchover applies settings itself.
+/// The condition for rows of the table `ddl`. Those for `ALTER SYSTEM` are applied with the roles and settings.
 pub(crate) const IS_LEFT: &str = "outcome <> 'done' AND (tag, outcome) <> ('ALTER SYSTEM', 'later')";
 
 /// The condition for rows that stand for a gap, a table without all its rows, triggers and keys, an index that may
@@ -25,8 +26,7 @@ pub(super) struct LeftDdl(Option<Statement>);
 impl LeftDdl {
     pub async fn prepare(view: &View, database: &Database) -> Result<LeftDdl> {
         let table = format!("{}.ddl", ident(&view.cluster.tag));
-        let exists = database.session.fetch_one("SELECT to_regclass($1) IS NOT NULL", &[&table]).await;
-        if !exists.with_context(|| context(database))?.get::<_, bool>(0) {
+        if !ddl::is_recorded(&database.session, &view.cluster.tag).await? {
             return Ok(LeftDdl(None));
         }
         let notice = literal(NOTICE_PREFIX);

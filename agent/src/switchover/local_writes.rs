@@ -10,7 +10,7 @@
 
 use futures::future::try_join_all;
 use pgleap_common::units;
-use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{self, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SideDatabase, StrayRows};
@@ -110,7 +110,7 @@ pub(super) async fn count(view: &View, database: &Database, from: Lsn, upto: Lsn
             .with_context(context)
     };
     let mut rows = count_without("[]").await?;
-    if !rows.is_empty() && ddl::installed(session, schema).await? == Installed::Current {
+    if !rows.is_empty() && ddl::has_functions(session, schema).await? {
         let sql = format!("SELECT jsonb_agg(r)::text FROM {}.replaced_rows() AS r", ident(schema));
         if let Some(replaced) = session.query_one(&sql, &[]).await.with_context(context)?.get(0) {
             rows = count_without(replaced).await?;

@@ -11,14 +11,13 @@ use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{FenceReply, FenceRequest, SequencePositions};
-use pgleap_system::error::{Result, StepError, WithContext};
+use pgleap_system::error::{Result, StepError, WithContext, required};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::lockout_record::{Record, Records};
 use super::prepare::Source;
 use super::sessions::{Watch, check_none_prepared, make_durable};
 use super::{Call, Operation, handover};
-use crate::replication::globals::{self, legacy};
 
 /// Time between two attempts to lift a fence.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -73,7 +72,7 @@ async fn fenced(
         call.primary(&source.view, &source.sessions, &source.options),
         Duration::from_millis(request.timeout_ms),
     );
-    let mut handover = request.handover.clone().unwrap_or_default();
+    let mut handover = required(&request.handover, "handover")?.clone();
     handover::stop(&primary, &mut handover).await?;
     let consumers: Vec<i32> =
         handover.consumers.iter().flat_map(|one| [&one.sessions[..], &[one.pid]].concat()).collect();
@@ -91,7 +90,7 @@ async fn fenced(
     let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
     // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
     let read = source.sessions.0.iter().zip(&source.schemas);
-    let read = read.map(|(database, schema)| schema.read(&source.view, database, request.takes_changes));
+    let read = read.map(|(database, schema)| schema.read(&source.view, database));
     let prepared = check_none_prepared(&source.view, session);
     let still_empty =
         async { if is_empty { handover::drain(&primary, &mut handover).await } else { Ok(()) } };
@@ -103,36 +102,24 @@ async fn fenced(
     for note in applied.notes {
         tracing::warn!(node = source.view.node().name, "{note}");
     }
-    let mut reply = FenceReply {
+    let (last_values, called) = positions.into_iter().flatten().unzip();
+    Ok(FenceReply {
         lsn: lsn.0,
         mark,
         terminated: applied.terminated,
+        sequence_positions: Some(SequencePositions { last_values, called }),
         handover: Some(handover),
         changes: changes.into_iter().flatten().collect(),
         ..FenceReply::default()
-    };
-    if request.positions_only {
-        let (last_values, called) = positions.into_iter().flatten().unzip();
-        reply.sequence_positions = Some(SequencePositions { last_values, called });
-    } else {
-        reply.sequences =
-            source.schemas.iter().zip(&positions).flat_map(|(schema, at)| schema.reader.states(at)).collect();
-    }
-    Ok(reply)
+    })
 }
 
 /// Writes this cluster's row in every database. Returns a position that is on the disk and after all of these
 /// commits.
 async fn marked(source: &Source, mark: i64) -> Result<Lsn> {
     let row = source.view.row();
-    let databases = source.sessions.0.iter().map(|database| database.facts.database.as_str());
-    let home = globals::home(databases).filter(|_| source.shares);
     let write = source.sessions.0.iter().zip(&source.marks).map(|(database, statement)| async move {
         let context = || format!("could not update the marker in database \"{}\"", database.facts.database);
-        if home == Some(database.facts.database.as_str()) {
-            // The mark proves that these changes have arrived, too.
-            legacy::share(&database.session, &source.view.cluster.tag, row).await?;
-        }
         let written = database.session.execute(statement, &[&mark, &row]).await.with_context(context)?;
         if written == 1 {
             Ok(())

@@ -24,8 +24,7 @@ pub(super) struct Record {
     /// When the agent lifts the fence unless it is sealed, in milliseconds since 1970. Only people read this.
     pub deadline_ms: u64,
     pub sealed: bool,
-    /// The other cluster has everything up to here, as Seal has proved. 0: it is not sealed, or an older
-    /// agent sealed it.
+    /// The other cluster has everything up to here, as Seal has proved. 0: that is unknown.
     #[serde(default)]
     pub lsn: u64,
 }

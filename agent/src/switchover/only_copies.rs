@@ -1,7 +1,7 @@
 //! Lists what only the subscriber has. Everything comes from its catalogs and slots, so no agent has to remember it.
 
 use pgleap_common::units::count;
-use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_postgres::{large_objects, unlogged};
 use pgleap_proto::agent::{OnlyCopiesQuery, OnlyCopy};
@@ -162,8 +162,8 @@ async fn left_behind(view: &View, session: &Session, database: &SideDatabase) ->
             LossKind::Slot.of(&slot, format!("the unread changes of replication slot \"{slot}\" {place}")),
         );
     }
-    // The operations of release 0.1 have neither gaps nor unpublished tables.
-    if ddl::installed(session, &view.cluster.tag).await? == Installed::Nothing {
+    // Gaps and unpublished tables are known only from that record.
+    if !ddl::is_recorded(session, &view.cluster.tag).await? {
         return Ok(found);
     }
     let sql = format!(

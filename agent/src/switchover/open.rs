@@ -1,6 +1,5 @@
 //! Open (the call Lead): after the decision, the target accepts clients.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use futures::future::try_join;
@@ -10,7 +9,7 @@ use pgleap_postgres::sql;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
 use pgleap_system::error::{Result, WithContext};
 use pgleap_system::wait::Wait;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::prepare::Target;
 use super::sessions::{Sessions, Watch};
@@ -18,9 +17,6 @@ use super::workers::{self, STOP_TIMEOUT, Workers};
 use super::{Call, handover, own_subscriptions};
 use crate::replication::view::View;
 
-/// How long clients wait for settings that `ALTER SYSTEM` has changed on the source in the last moment. What
-/// is left then follows within seconds. This applies only to operations that have the table `shared`.
-const SETTINGS_TIMEOUT: Duration = Duration::from_millis(250);
 /// Clients get this long to log in before the apply workers exit and the heartbeat writes to every database.
 const LOGIN_HEAD_START: Duration = Duration::from_millis(100);
 /// The attempt's sessions exit this much later, because that would take CPU time from clients that log in.
@@ -70,27 +66,14 @@ async fn open_armed(armed: &Target) -> Result<Vec<String>> {
     let session = armed.sessions.any()?;
     // Settle has disabled the subscriptions, so this finds nothing to do. Its limit for statements no longer
     // applies.
-    let stopped = try_join(
+    try_join(
         armed.sessions.limit_any(STOP_TIMEOUT),
         own_subscriptions::disable(&armed.view, &armed.sessions),
-    );
-    let settings = async {
-        let Some(rows) = &armed.legacy_settings else { return Ok(()) };
-        rows.after_switchover(session, &mut HashSet::new()).await
-    };
-    // Clients should not see the old settings, but writes do not wait for a setting.
-    let (stopped, settings) = tokio::join!(stopped, timeout(SETTINGS_TIMEOUT, settings));
-    stopped?;
+    )
+    .await?;
     let muted = armed.sessions.0.iter().zip(&armed.has_muted_triggers).filter(|(_, muted)| **muted);
     let muted: Vec<_> = muted.map(|(database, _)| database).collect();
     own_subscriptions::mute_triggers(&armed.view, &muted, false).await?;
-    match settings {
-        Ok(Err(error)) => {
-            tracing::warn!(reason = %error, "ALTER SYSTEM changes will be applied with a short delay")
-        }
-        Err(_) => tracing::warn!("ALTER SYSTEM changes will be applied with a short delay"),
-        Ok(Ok(())) => {}
-    }
     tokio::join!(workers::defer_exit(armed.sessions.other()?), armed.fence.lift(session)).1
 }
 

@@ -85,8 +85,8 @@ pub struct Idle {
 }
 
 /// Advances the idle slots of a primary that accepts no writes to its current position, but stops before
-/// local writes. It runs between switchovers, and clients do not wait for it. If an older agent fenced this
-/// primary, this also closes its databases.
+/// local writes. It runs between switchovers, and clients do not wait for it. If the fence lacks its
+/// lock in the databases, this also closes them.
 ///
 /// No slot is advanced unless the node is fenced and replicates in every database. A skipped change could
 /// otherwise be a client's write that the other cluster lacks.

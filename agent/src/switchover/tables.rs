@@ -11,7 +11,6 @@ use pgleap_proto::traffic::{ChangedTable, SchemaChange};
 use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 
-use super::retriable;
 use super::sequences::{Position, Reader};
 use super::sessions::Database;
 use crate::replication::view::View;
@@ -64,13 +63,11 @@ impl Schema {
         Ok(Schema { tables: list(database).await?, reader })
     }
 
-    /// After the fence: the positions of the listed sequences, and the changes if there may be any. Unless the target
-    /// `takes_changes`, they are an error.
+    /// After the fence: the positions of the listed sequences, and the changes if there may be any.
     pub async fn read(
         &self,
         view: &View,
         database: &Database,
-        takes_changes: bool,
     ) -> Result<(Vec<Position>, Option<SchemaChange>)> {
         let (is_current, positions) =
             join(self.reader.is_current(database), self.reader.read(database)).await;
@@ -80,18 +77,6 @@ impl Schema {
         let name = &database.facts.database;
         let now = Schema::prepare(view, database).await?;
         let lists_sequences = !now.reader.has_same_list(&self.reader);
-        if !takes_changes && (lists_sequences || now.tables != self.tables) {
-            let (code, what) = if lists_sequences {
-                (Code::SequencesDiffer, "sequences")
-            } else {
-                (Code::AttemptTablesDiffer, "tables")
-            };
-            let message = format!(
-                "{what} in database \"{name}\" of node {} were created, dropped or altered since the switchover was prepared",
-                view.node().name
-            );
-            return Err(retriable(StepError::new(code, message)));
-        }
         let changed = Vec::from_iter(
             now.tables.keys().copied().filter(|oid| self.tables.get(oid) != now.tables.get(oid)),
         );

@@ -11,7 +11,6 @@ use pgleap_system::error::{Result, WithContext};
 use super::prepare::{Source, Target};
 use super::sessions::{check_none_prepared, flushed, make_durable};
 use super::{local_writes, own_subscriptions, quorum, running_transactions, slots, standbys, workers};
-use crate::replication::globals::legacy;
 
 /// Longest time for a statement on the target.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,12 +26,13 @@ pub(super) async fn source(source: &Source) -> Result<()> {
     let marks = sessions.0.iter().zip(&source.marks);
     let marks = marks.map(|(database, mark)| database.session.execute(mark, &[&0_i64, &"no side"]));
     try_join_all(marks).await.with_context(|| "could not prepare statements")?;
-    let reads = sessions.0.iter().zip(&source.schemas).map(|(database, schema)| async {
-        unless_dropped(schema.read(view, database, true).await.map(drop))
-    });
+    let reads = sessions
+        .0
+        .iter()
+        .zip(&source.schemas)
+        .map(|(database, schema)| async { unless_dropped(schema.read(view, database).await.map(drop)) });
     try_join_all(reads).await?;
     let _held = fence::hold(view.node()).await;
-    legacy::share(session, &view.cluster.tag, view.row()).await?;
     fence::warm_up(session).await?;
     check_none_prepared(view, session).await?;
     super::handover::warm_up(sessions).await?;

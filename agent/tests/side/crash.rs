@@ -366,7 +366,7 @@ fn slots_of_node_open_to_clients_are_never_advanced() {
             pair.new.sql("app", "SELECT string_agg(confirmed_flush_lsn::text, ',' ORDER BY slot_name) FROM pg_replication_slots")
         };
         let before = at();
-        // As an older agent left it, which knew one lock only.
+        // The fence lacks its lock in the database.
         let unlock = ["default_transaction_read_only", "pgleap.closed"]
             .map(|name| format!("ALTER DATABASE app RESET {name}"));
         pair.new.sql("app", &format!("SET transaction_read_only = off; {}", unlock.join("; ")));

@@ -63,7 +63,7 @@ fn every_text_comes_back_unchanged() {
             session.batch_execute(&create).await.unwrap();
             let object = large_objects::describe(&session, &[1]).await.unwrap().remove(0);
             assert!(object.attributes.contains(text), "{name}");
-            // Earlier releases compute the digest on the server.
+            // The server computes the same digest.
             let digest = "SELECT sha256(convert_to($1, $2) || int4send(0) || sha256('x'))";
             let encoding = if name == "sql_ascii" { name } else { "utf8" };
             match session.query_one(digest, &[&object.attributes, &encoding]).await {

@@ -1,7 +1,7 @@
 //! Roles, settings and database privileges are replicated from agent to agent, in both directions.
 
 use pgleap_agent::monitor::Monitor;
-use pgleap_agent::replication::globals::{self, Problem, Subscriber};
+use pgleap_agent::replication::globals::{Problem, Subscriber};
 use pgleap_host::state::readers;
 use pgleap_postgres::sql;
 use pgleap_proto::agent::{GlobalsRequest, NodeOffer, UserMappingsRequest};
@@ -20,7 +20,7 @@ use crate::support::eventually;
 const IN_TRANSACTION: &str = "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction'";
 
 /// One merge on the subscriber, as the monitor does it. Returns the problems.
-async fn replicate(pair: &Pair, subscriber: Side) -> Vec<Problem> {
+pub async fn replicate(pair: &Pair, subscriber: Side) -> Vec<Problem> {
     let home = sql::connect(&pair.server(subscriber).node, "app").await.unwrap();
     let side = pgleap_agent::monitor::side(subscriber.into()).unwrap();
     let subscriber =
@@ -412,39 +412,6 @@ fn the_monitor_replicates_roles_and_the_options_of_user_mappings() {
             &format!("SELECT outcome <> 'later' FROM {TAG}.ddl WHERE tag = 'ALTER USER MAPPING'"),
         );
         assert_same(&pair, "SELECT unnest(umoptions) FROM pg_user_mapping ORDER BY 1");
-    });
-}
-
-#[test]
-fn the_agents_take_over_when_the_table_shared_is_dropped() {
-    scenario("globals::the_agents_take_over_when_the_table_shared_is_dropped", async || {
-        let pair = Pair::new(15, 18).await;
-        let function =
-            |name: &str| format!("CREATE FUNCTION {TAG}.{name}(text) RETURNS int LANGUAGE sql AS 'SELECT 1'");
-        let legacy = format!(
-            "CREATE VIEW {TAG}.shared AS SELECT; {}; {}",
-            function("share"),
-            function("forget_changes")
-        );
-        for server in [&pair.old, &pair.new] {
-            locally(server, "app", &legacy);
-        }
-        pair.old.sql("app", "CREATE ROLE before");
-        pair.switch(Side::Old).await;
-        assert!(!exists(&pair.new, "before"), "that is the job of the table");
-
-        let side = pgleap_proto::side::Side::New;
-        assert!(globals::peer_is_current(&pair.cluster, side, &pair.place.tls).await.unwrap());
-        globals::record_initial_state(&pair.place.config.state_dir, OPERATION, &pair.new.node).await.unwrap();
-        let token = pair.token();
-        pair.arm(&token, Side::New).await.unwrap();
-        for server in [&pair.new, &pair.old] {
-            locally(server, "app", &format!("DROP VIEW {TAG}.shared; DROP FUNCTION {TAG}.share"));
-        }
-        pair.new.sql("app", "CREATE ROLE after");
-        let fenced = pair.fence(&token, 60_000).await.unwrap();
-        pair.settle_with(&token, &fenced, true).await.unwrap();
-        assert!(exists(&pair.old, "after") && exists(&pair.old, "before"));
     });
 }
 

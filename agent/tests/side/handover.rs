@@ -27,7 +27,7 @@ pub async fn pair_with(schema: &str) -> Pair {
 
 pub fn accept(pair: &mut Pair, accepted: &[&str], limit_ms: u64) {
     let accepted = accepted.iter().chain(&["new-databases"]).map(|&value| value.into()).collect();
-    pair.handover_options = Some(HandoverOptions { accepted, limit_ms });
+    pair.handover_options = HandoverOptions { accepted, limit_ms };
 }
 
 fn conninfo(publisher: &Cluster) -> String {
@@ -356,7 +356,7 @@ fn anything_newer_than_the_preparation_aborts_the_attempt() {
     scenario("handover::anything_newer_than_the_preparation_aborts_the_attempt", async || {
         let mut pair = pair_with(SCHEMA).await;
         pair.old.sql("app", &format!("DROP DATABASE {}", sql::ident(crate::pair::DATABASES[1])));
-        pair.handover_options.as_mut().unwrap().accepted.clear();
+        pair.handover_options.accepted.clear();
         for create in [
             "SELECT pg_create_logical_replication_slot('late', 'pgoutput')",
             "CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION feed WITH (connect = false)",

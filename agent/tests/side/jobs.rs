@@ -115,13 +115,6 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
         recover(&standby.node, &sql::connect_any(&standby.node).await.unwrap()).await.unwrap();
         standby.until("app", "SELECT current_setting('cron.launch_active_jobs') = 'on'");
 
-        // A coordinator of an earlier release leaves this to the operator.
-        pair.handover_options = None;
-        let error = pair.arm_source(&pair.token(), Side::New).await.unwrap_err();
-        assert!(
-            error.is(Code::SourceSchedulerEnabled) && error.message.contains("cron.launch_active_jobs = off"),
-            "{error}"
-        );
         let session = sql::connect(&pair.new.node, "app").await.unwrap();
         session.query_one("SELECT pg_advisory_lock(7)", &[]).await.unwrap();
         schedule(

@@ -247,8 +247,7 @@ pub struct Pair {
     pub new: Cluster,
     pub cluster: Sided,
     pub sides: Arc<SwitchoverService>,
-    /// None: as with a coordinator of an earlier release.
-    pub handover_options: Option<HandoverOptions>,
+    pub handover_options: HandoverOptions,
     /// What the coordinator passes from one call to the next.
     handover: Mutex<Option<Handover>>,
     attempt: AtomicU64,
@@ -314,8 +313,7 @@ impl Pair {
         };
         let sides = place.sides();
         // Most tests replicate only some of the databases.
-        let handover_options =
-            Some(HandoverOptions { accepted: vec!["new-databases".into()], limit_ms: 30_000 });
+        let handover_options = HandoverOptions { accepted: vec!["new-databases".into()], limit_ms: 30_000 };
         Pair {
             place,
             old,
@@ -348,7 +346,7 @@ impl Pair {
             cluster: Some(self.cluster.clone()),
             side: side.into(),
             hold_ms: 600_000,
-            handover_options: self.handover_options.clone(),
+            handover_options: Some(self.handover_options.clone()),
         };
         let reply = self.sides.arm_source(token.clone(), request).await?;
         self.handover.lock().unwrap().clone_from(&reply.handover);
@@ -368,7 +366,7 @@ impl Pair {
             sequences,
             max_lag_bytes: 1 << 24,
             wait_ms: 30_000,
-            handover_options: self.handover_options.clone(),
+            handover_options: Some(self.handover_options.clone()),
             handover: self.handover.lock().unwrap().clone(),
             ..ArmTargetRequest::default()
         };
@@ -388,14 +386,7 @@ impl Pair {
 
     pub async fn fence(&self, token: &FencingToken, hold_ms: u64) -> Result<FenceReply> {
         let handover = self.handover.lock().unwrap().clone();
-        let request = FenceRequest {
-            token: None,
-            handover,
-            timeout_ms: 10_000,
-            hold_ms,
-            positions_only: true,
-            takes_changes: true,
-        };
+        let request = FenceRequest { token: None, handover, timeout_ms: 10_000, hold_ms };
         self.sides.fence(token.clone(), request).await
     }
 
@@ -411,11 +402,9 @@ impl Pair {
     ) -> Result<SettleReply> {
         let request = SettleRequest {
             refuse_left_ddl,
-            workers_may_linger: true,
             token: None,
             mark: fenced.mark,
             lsn: fenced.lsn,
-            sequences: fenced.sequences.clone(),
             sequence_positions: fenced.sequence_positions.clone(),
             handover: fenced.handover.clone(),
             changes: fenced.changes.clone(),

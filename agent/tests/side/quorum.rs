@@ -22,10 +22,13 @@ fn missing_quorum_is_refused_before_the_pause_unless_accepted() {
         assert!(error.is(Code::SynchronizedStandbyWait) && error.hint.contains("no-quorum"), "{error}");
 
         let token = pair.token();
+        let armed = pair.arm_source(&token, Side::Old).await.unwrap();
         let request = ArmTargetRequest {
             cluster: Some(pair.cluster.clone()),
             side: Side::New.into(),
-            sequences: pair.arm_source(&token, Side::Old).await.unwrap().sequences,
+            sequences: armed.sequences,
+            handover_options: Some(pair.handover_options.clone()),
+            handover: armed.handover,
             max_lag_bytes: 1 << 24,
             wait_ms: 30_000,
             ignore_quorum: true,
@@ -59,9 +62,8 @@ fn decision_needs_the_flush_of_the_quorum() {
         let request = SettleRequest {
             mark: fenced.mark,
             lsn: fenced.lsn,
-            sequences: fenced.sequences,
             sequence_positions: fenced.sequence_positions,
-            workers_may_linger: true,
+            handover: fenced.handover,
             timeout_ms: 5_000,
             ..SettleRequest::default()
         };

@@ -120,7 +120,7 @@ fn provably_equal_rewrites_send_no_rows() {
     });
 }
 
-/// As the migration of an operation of release d7a66c2, whose publication is FOR ALL TABLES.
+/// As the migration of version 1, whose publication is FOR ALL TABLES.
 #[test]
 fn open_transaction_loses_nothing_when_the_publication_gets_its_list() {
     scenario("replay::open_transaction_loses_nothing_when_the_publication_gets_its_list", async || {
@@ -128,7 +128,7 @@ fn open_transaction_loses_nothing_when_the_publication_gets_its_list() {
         let as_released = "UPDATE pg_publication SET puballtables = true; DELETE FROM pg_publication_rel; \
             DELETE FROM pg_depend WHERE classid = 'pg_publication_rel'::regclass";
         pair.old.sql("app", as_released);
-        pair.old.sql("app", &ddl::list_previous([TAG, TAG]));
+        pair.old.sql("app", &ddl::migrate::list_first([TAG, TAG]));
         let open = transaction(&pair.old, "app", "INSERT INTO identity (v) VALUES (1)");
         pair.old.until("app", "SELECT count(*) = 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xid IS NOT NULL");
         pair.old.sql("app", &ddl::list_all_tables(TAG));

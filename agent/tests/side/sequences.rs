@@ -65,7 +65,7 @@ fn switchover_transfers_every_kind_of_sequence_exactly() {
     });
 }
 
-/// Without WarmUp, as an older coordinator does it.
+/// Without WarmUp, on which no result may depend.
 #[test]
 fn more_sequences_than_one_batch_are_copied_exactly() {
     scenario("sequences::more_sequences_than_one_batch_are_copied_exactly", async || {

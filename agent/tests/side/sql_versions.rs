@@ -1,13 +1,16 @@
 //! Migrations of the installed SQL. The scenario `released` runs them on what the releases really installed.
 
-use pgleap_agent::replication::migration;
-use pgleap_common::statements::ddl::{VERSION, copy_schema};
-use pgleap_proto::traffic::Side;
+use pgleap_agent::replication::migrate::{self, Migration, Progress};
+use pgleap_common::statements::ddl::{self, VERSION, copy_schema};
+use pgleap_common::statements::{create_marker, follow_tables};
+use pgleap_proto::traffic::{Cluster, Side};
 use pgleap_system::error::{Code, Result};
 
 use crate::client::connect_as;
 use crate::ddl::{check_same, identities};
-use crate::pair::{Pair, TAG, ident};
+use crate::globals::replicate;
+use crate::handover::pair_with;
+use crate::pair::{Pair, SCHEMA, TAG, ident};
 use crate::resync::with_subscription_owner;
 use crate::scenario;
 use crate::support::eventually;
@@ -25,7 +28,7 @@ fn sql(pair: &Pair, side: Side, statements: &str) -> String {
 }
 
 async fn migrate(pair: &Pair, side: Side) -> Result<()> {
-    migration::run(&pair.server(side).node, "app", TAG, pair.old.node.major).await
+    migrate::run(&pair.server(side).node, "app", TAG, pair.old.node.major).await
 }
 
 #[test]
@@ -86,22 +89,94 @@ fn migration_gives_what_a_new_operation_installs() {
 }
 
 #[test]
-fn migration_waits_for_a_switchover() {
-    scenario("sql_versions::migration_waits_for_a_switchover", async || {
+fn switchover_is_refused_until_both_primaries_are_migrated() {
+    scenario("sql_versions::switchover_is_refused_until_both_primaries_are_migrated", async || {
         let pair = Pair::new(15, 18).await;
         sql(&pair, Side::Old, OUTDATE);
         sql(&pair, Side::New, OUTDATE);
-        let token = pair.token();
-        pair.arm(&token, Side::Old).await.unwrap();
         for side in [Side::Old, Side::New] {
-            assert!(migrate(&pair, side).await.unwrap_err().is(Code::MigrationDelayed));
-        }
-        pair.switch(Side::Old).await;
-        for side in [Side::Old, Side::New] {
-            eventually("the migration", async || migrate(&pair, side).await.is_ok()).await;
+            let error = pair.arm(&pair.token(), Side::Old).await.unwrap_err();
+            let node = format!("node {} ", pair.server(side).node.name);
+            assert!(error.is(Code::MigrationDelayed) && error.message.contains(&node), "{error}");
+            let mut migration = migration(&pair, &pair.cluster, side, true);
+            assert_eq!(migration.advance("app").await.unwrap(), Progress::Migrated);
+            assert_eq!(migration.advance("app").await.unwrap(), Progress::NothingToDo);
             assert_eq!(sql(&pair, side, "SELECT {schema}.sql_version()"), VERSION.to_string());
         }
         // The subscriber's migration is no local write.
+        pair.switch(Side::Old).await;
         pair.switch(Side::New).await;
+    });
+}
+
+fn migration(pair: &Pair, cluster: &Cluster, side: Side, is_routed: bool) -> Migration {
+    let node = &pair.server(side).node;
+    let side = pgleap_agent::monitor::side(side.into()).unwrap();
+    Migration::new(&pair.place.config, &pair.place.tls, cluster, side, node, is_routed)
+}
+
+/// Replaces the operation's schema with that of release 0.2. `sql_version_1.sql` is an unchanged copy of its scripts.
+fn install_first_version(pair: &Pair, side: Side) {
+    let script = include_str!("sql_version_1.sql")
+        .replace("{on_end}", &format!("\"!{TAG}\""))
+        .replace("{on_start}", &format!("\"!{TAG}_start\""))
+        .replace("{on_drop}", &format!("\"!{TAG}_drop\""))
+        .replace("{on_rewrite}", &format!("\"!{TAG}_rewrite\""))
+        .replace("{subscriptions}", &format!("'{TAG}', '{TAG}_r'"))
+        .replace("{logins}", "'follower'")
+        .replace("{policy}", "'carry'")
+        .replace("{later}", "1073741824");
+    sql(pair, side, &format!("{}; DROP SCHEMA {{schema}} CASCADE", ddl::drop_event_triggers(TAG)));
+    sql(pair, side, &format!("{}; {script}", create_marker(TAG).join("; ")));
+    let for_all_tables = "UPDATE pg_publication SET puballtables = true; DELETE FROM pg_publication_rel; \
+        DELETE FROM pg_depend WHERE classid = 'pg_publication_rel'::regclass";
+    sql(pair, side, for_all_tables);
+    sql(pair, side, &follow_tables(&if side == Side::New { TAG.to_owned() } else { format!("{TAG}_r") }));
+}
+
+#[test]
+fn first_version_is_migrated_with_its_statements_roles_and_settings() {
+    scenario("sql_versions::first_version_is_migrated_with_its_statements_roles_and_settings", async || {
+        let pair = pair_with(SCHEMA).await;
+        install_first_version(&pair, Side::New);
+        install_first_version(&pair, Side::Old);
+        pair.old.sql("app", "CREATE TABLE before (id int PRIMARY KEY); INSERT INTO before VALUES (1)");
+        pair.old.sql("app", "CREATE ROLE early LOGIN");
+        pair.old.sql("app", "ALTER SYSTEM SET work_mem = '7MB'");
+        assert!(pair.arm(&pair.token(), Side::Old).await.unwrap_err().is(Code::MigrationDelayed));
+
+        // The privilege is revoked even before the phase "route".
+        let may_attach = "SELECT has_function_privilege('client', '{schema}.apply()', 'EXECUTE')";
+        for side in [Side::New, Side::Old] {
+            assert_eq!(sql(&pair, side, may_attach), "t");
+            let progress = migration(&pair, &pair.cluster, side, false).advance("app").await.unwrap();
+            assert!(matches!(progress, Progress::Waiting(_)), "{progress:?}");
+            assert_eq!(sql(&pair, side, may_attach), "f");
+        }
+        let progress = migration(&pair, &pair.cluster, Side::New, true).advance("app").await.unwrap();
+        assert!(matches!(progress, Progress::Waiting(_)), "{progress:?}");
+
+        // While the subscriber's agent does not answer, only roles move.
+        let mut unanswered = pair.cluster.clone();
+        unanswered.new_leader.as_mut().unwrap().node.as_mut().unwrap().host = "elsewhere".into();
+        let error = migration(&pair, &unanswered, Side::Old, true).advance("app").await.unwrap_err();
+        assert!(error.is(Code::PeerAgentUnreachable), "{error}");
+        pair.new.until("app", "SELECT count(*) = 1 FROM pg_roles WHERE rolname = 'early' AND rolcanlogin");
+
+        pair.old.sql("app", "CREATE ROLE late LOGIN");
+        let progress = migration(&pair, &pair.cluster, Side::Old, true).advance("app").await.unwrap();
+        assert_eq!(progress, Progress::Migrated);
+        pair.old.sql("app", "CREATE TABLE after AS SELECT random()");
+        pair.old.sql("app", "CREATE ROLE later LOGIN");
+        // Only applies if the subscriber has first taken the value that version 1 has sent.
+        pair.old.sql("app", "ALTER SYSTEM SET work_mem = '9MB'");
+        pair.new.until("app", "SELECT to_regclass('after') IS NOT NULL");
+        assert_eq!(replicate(&pair, Side::New).await, []);
+        let roles =
+            "SELECT count(*) FROM pg_roles WHERE rolname IN ('early', 'late', 'later') AND rolcanlogin";
+        assert_eq!(sql(&pair, Side::New, roles), "3");
+        pair.new.until("app", "SELECT current_setting('work_mem') = '9MB'");
+        assert_eq!(sql(&pair, Side::New, "SELECT {schema}.sql_version()"), VERSION.to_string());
+        check_same(&pair, Side::Old, "after the migration");
     });
 }

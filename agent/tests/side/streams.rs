@@ -151,10 +151,13 @@ fn switchover_and_resync_wait_for_the_slowest_stream() {
         check_same(&pair, Side::Old, "after local DDL");
 
         pair.old.sql("app", "ALTER TABLE child ADD v int");
+        let armed = pair.arm_source(&pair.token(), Side::Old).await.unwrap();
         let request = ArmTargetRequest {
             cluster: Some(pair.cluster.clone()),
             side: Side::New.into(),
-            sequences: pair.arm_source(&pair.token(), Side::Old).await.unwrap().sequences,
+            sequences: armed.sequences,
+            handover_options: Some(pair.handover_options.clone()),
+            handover: armed.handover,
             max_lag_bytes: 1 << 24,
             wait_ms: 2_000,
             ..ArmTargetRequest::default()

@@ -125,7 +125,7 @@ fn attempt_aborted_at_any_stage_reopens_old_primary() {
                 }
             }
             // It was never opened, so it may be abandoned.
-            assert!(pair.give_up(&token, Side::New).await.unwrap().unopened);
+            pair.give_up(&token, Side::New).await.unwrap();
             for _ in 0..2 {
                 pair.abort(&token, Side::New, Side::Old).await.unwrap();
                 pair.abort(&token, Side::Old, Side::Old).await.unwrap();

@@ -4,14 +4,17 @@
 //! directions of replication use the same ones. Each script begins with what it is for.
 
 mod access;
+pub mod migrate;
+
+use pgleap_proto::Code;
 
 pub use self::access::Access;
 use super::identity;
 use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
-/// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/releases.md` has the rules.
-pub const VERSION: i32 = 20;
+/// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
+pub const VERSION: i32 = 21;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -31,12 +34,11 @@ pub const REINDEX: &str = "REINDEX";
 pub const GAP: &str = "GAP";
 /// The tag of a row that stands for a script of `pgleap ddl run`, or for maintenance that was undone.
 pub const MAINTENANCE: &str = "MAINTENANCE";
-/// The outcome of a statement that the subscriber has received, and the publisher no longer has.
+/// The stored outcome of a statement that the subscriber has received, and the publisher no longer has. Never reword it.
 pub const LOST: &str = "failed: the publisher lost it in a failover";
 
 const BASE: &str = include_str!("ddl/base.sql");
-const MIGRATE: &str = include_str!("ddl/migrate.sql");
-/// The scripts that [`update`] runs again, so they define only functions. These refer to those of later scripts.
+/// The scripts that [`migrate::update`] runs again, so they define only functions. These refer to those of later scripts.
 const FUNCTIONS: [&str; 38] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
@@ -187,6 +189,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
         .replace("{loading_lsn}", &list(&[LOADING_LSN]))
         .replace("{version}", &VERSION.to_string())
+        .replace("{waiting}", &format!("[{}]", Code::SubscriberLagging))
         .replace("{lost}", &list(&[LOST]))
         .replace("{schema_name}", &list(&[schema]))
         .replace("{copy}", &ident(&copy_schema(schema)))
@@ -225,66 +228,9 @@ pub fn create_with(
         .replace("{logins}", &list(logins))
 }
 
-/// Brings the functions of version 2 or later to [`VERSION`], on one cluster. `version` is that of the old cluster, as
-/// for [`create`]. `others` defines further functions of the operation. Run the script in one transaction.
-pub fn update(
-    access: Access,
-    version: PgVersion,
-    schema: &str,
-    subscriptions: [&str; 2],
-    others: &str,
-) -> String {
-    let own = fill(access.functions(), schema, subscriptions).replace("{old_major}", &version.0.to_string());
-    let functions = format!("{}\n{}", version.sql(&own), access.adapt(others));
-    fill(include_str!("ddl/update.sql").to_owned(), schema, subscriptions)
-        .replace("{functions}", &functions.replace("\nCREATE FUNCTION ", "\nCREATE OR REPLACE FUNCTION "))
-}
-
 /// Adds `jit = off` to the functions that have the common settings, on a new cluster whose old one lacks that parameter.
 pub fn disable_jit(schema: &str) -> String {
     fill(include_str!("ddl/disable_jit.sql").to_owned(), schema, [schema; 2])
-}
-
-/// Prepares [`migrate`], which may run when every transaction that is open at this statement's commit has ended.
-pub fn list_previous(subscriptions: [&str; 2]) -> String {
-    list_previous_with(subscriptions, false)
-}
-
-fn list_previous_with(subscriptions: [&str; 2], lock: bool) -> String {
-    fill(include_str!("ddl/list_previous.sql").to_owned(), "", subscriptions)
-        .replace("{publishable}", super::PUBLISHABLE)
-        .replace("{lock}", &lock.to_string())
-}
-
-/// Replaces what release d7a66c2 installed, on the publisher and, at the same point of the stream, on the subscriber.
-/// Run it in one transaction, as superuser. It inserts the script as a statement, and in replica mode the old
-/// trigger replays that on the publisher too. The tag is one whose failure stops replication.
-pub fn migrate(schema: &str, subscriptions: [&str; 2]) -> String {
-    let (name, identities) = (ident(schema), subscriptions.map(identity::migrate).join("\n"));
-    let script = format!(
-        "{MIGRATE}{}{identities}\nSELECT {name}.list_all_tables(), \
-         {name}.track(ARRAY['{name}.local_changes'::regclass::oid]);",
-        scripts(Access::Full)
-    );
-    format!(
-        "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; {}; SET LOCAL session_replication_role = replica; \
-         INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \
-         SET LOCAL session_replication_role = origin; \
-         UPDATE {name}.ddl SET statement = NULL WHERE tag ~ '^(CREATE|ALTER) (USER MAPPING|SUBSCRIPTION)$'",
-        list_previous_with(subscriptions, true),
-        // That release supported no version that lacks a fragment's feature.
-        literal(
-            &PgVersion::NEWEST_TESTED
-                .sql(&fill(script, schema, subscriptions))
-                .replace("{auto_resync}", "true")
-        )
-    )
-}
-
-/// Closes the privilege escalation of release d7a66c2, until [`migrate`] can run: its trigger functions could be
-/// attached to any table. Triggers that users have created with them are dropped.
-pub fn protect_previous(schema: &str) -> String {
-    fill(include_str!("ddl/protect_previous.sql").to_owned(), schema, [schema; 2])
 }
 
 /// Publishes the tables that the publication lacks and replicates changed owners, on the publisher; removes stale state.
@@ -312,7 +258,8 @@ pub fn drop_event_triggers(schema: &str) -> String {
 }
 
 /// The tables that pgleap creates in the marker's schema.
-pub const TABLES: [&str; 7] = ["marker", "ddl", "by_hand", "copied", "state", "local_changes", "shared"];
+pub const TABLES: [&str; 7] =
+    ["marker", "ddl", "by_hand", "copied", "state", "local_changes", migrate::SHARED_TABLE];
 
 /// Restores the timeouts of login roles. Run it before the schema is dropped.
 pub fn restore_timeouts(schema: &str) -> String {
@@ -323,16 +270,6 @@ pub fn restore_timeouts(schema: &str) -> String {
 /// Restores muted triggers. Run it before the schema is dropped.
 pub fn clean_up(schema: &str) -> String {
     format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates(), {0}.forget_triggers()", ident(schema))
-}
-
-/// Records changes of roles and other global objects on `side`, the publisher.
-pub fn share(schema: &str, side: &str) -> String {
-    format!("SELECT {}.share({})", ident(schema), literal(side).trim_start())
-}
-
-/// Records the current roles of `side` as the baseline, before it becomes the publisher.
-pub fn forget_changes(schema: &str, side: &str) -> String {
-    format!("SELECT {}.forget_changes({})", ident(schema), literal(side).trim_start())
 }
 
 #[cfg(test)]
@@ -349,10 +286,10 @@ mod tests {
             Policy::Carry,
             true,
         );
-        let migration = migrate("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
-        let migration =
-            migration + &update(Access::Restricted, PgVersion(15), "pgleap_ab12cd", ["a", "a_r"], "");
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable old_major version functions";
+        let migration = migrate::replace_first("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
+        let migration = migration
+            + &migrate::update(Access::Restricted, PgVersion(15), "pgleap_ab12cd", ["a", "a_r"], "");
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable old_major version functions waiting";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

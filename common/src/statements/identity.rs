@@ -100,29 +100,6 @@ END $$"
     )
 }
 
-/// Updates the functions that release d7a66c2 created for a publication, if this cluster has them.
-pub(super) fn migrate(publication: &str) -> String {
-    let schema = ident(&schema(publication));
-    let statements = format!(
-        "{}; {}; REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC",
-        functions(PgVersion::NEWEST_TESTED, publication)
-            .join("; ")
-            .replace("CREATE FUNCTION", "CREATE OR REPLACE FUNCTION"),
-        drop_previous_functions(&schema)
-    );
-    format!(
-        "DO $migrate$ BEGIN IF to_regnamespace({}) IS NOT NULL THEN {statements}; END IF; END $migrate$;",
-        literal(&schema)
-    )
-}
-
-/// Release d7a66c2 kept the publication's list with these.
-fn drop_previous_functions(schema: &str) -> String {
-    format!(
-        "DROP FUNCTION IF EXISTS {schema}.take_in_missing(), {schema}.take_in(oid), {schema}.leave_out(oid), {schema}.list(oid[]), {schema}.missing()"
-    )
-}
-
 /// Creates the functions in the publication's schema.
 pub fn functions(version: PgVersion, publication: &str) -> Vec<String> {
     let schema = ident(&schema(publication));
@@ -206,7 +183,7 @@ pub fn drop_schema(publication: &str) -> String {
     format!(
         "DROP FUNCTION IF EXISTS {schema}.after_ddl(), {schema}.replace_identity(oid), {schema}.give_identity_back(oid); {}; \
          DROP VIEW IF EXISTS {schema}.unusable; DROP SCHEMA IF EXISTS {schema}; {}",
-        drop_previous_functions(&schema),
+        super::ddl::migrate::drop_list_functions(&schema),
         super::event_triggers::restore(super::schema_of(publication))
     )
 }

@@ -69,7 +69,7 @@ impl Counters {
         Ok(WriteRate {
             wal_bytes_per_second: per_second(now.lsn.since(self.lsn) as f64),
             rows_per_second: rows.collect(),
-            xids_per_second: Some(per_second((now.xid - self.xid) as f64)),
+            xids_per_second: per_second((now.xid - self.xid) as f64),
         })
     }
 }

@@ -251,7 +251,7 @@ pub async fn has_streams(session: &Session) -> Result<bool> {
 /// Gives the subscription all tables of the session's database again, if they are split over several streams.
 pub async fn fold(session: &Session, name: &str) -> Result<()> {
     let context = || format!("could not fold the streams of subscription \"{name}\"");
-    // Operations of earlier releases do not have the functions.
+    // Only an operation that has split its tables is sure to have the function.
     let split = "SELECT FROM pg_seclabel WHERE objoid = 0 AND provider = 'pgleap streams'";
     if session.fetch(split, &[]).await.with_context(context)?.is_empty() {
         return Ok(());

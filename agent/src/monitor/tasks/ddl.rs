@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use pgleap_common::statements::ddl::{GAP, REINDEX};
+use pgleap_common::statements::ddl::{GAP, LOST, REINDEX};
 use pgleap_host::task::Task;
 use pgleap_host::upgrade::altered_settings;
 use pgleap_postgres::shared;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::traffic::Condition;
+use pgleap_proto::traffic::condition::Severity;
 use pgleap_system::error::redact::redacted;
 use pgleap_system::error::retry::Failures;
 use pgleap_system::error::{Code, Result, WithContext};
@@ -18,6 +19,7 @@ use tokio_postgres::Row;
 use super::reindex;
 use crate::monitor::node::{MonitoredNode, Source};
 use crate::replication::globals::user_mappings;
+use crate::replication::migrate;
 use crate::switchover::left_ddl::IS_LEFT;
 
 /// The most statements that one database reports.
@@ -29,7 +31,7 @@ const POSTPONE: &str = "UPDATE {ddl} SET outcome = 'pending' \
     WHERE id = $1::text::uuid AND outcome IN ('later', 'pending') AND tag ~ '^REINDEX|MATERIALIZED VIEW$' AND EXISTS ( \
       SELECT FROM {ddl} WHERE outcome <> 'done' AND tag = 'RESYNC' AND facts ->> 'step' IN ('stale', 'copying'))";
 
-/// Updates the conditions for the statements that are left. There are none on a publisher, and in operations of the first release.
+/// Updates the conditions for the statements that are left. There are none on a publisher, or if the operation does not record DDL.
 pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()> {
     let MonitoredNode { node, cluster, .. } = &*monitored;
     let schema = &cluster.tag;
@@ -71,10 +73,15 @@ pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()
             } else {
                 redacted(notice.unwrap_or(outcome))
             };
-            Condition {
+            let mut condition = Condition {
                 id: row.get(0),
                 ..Condition::of_command(database, row.get(1), row.get(2), reason, notice.is_none())
+            };
+            if outcome == LOST {
+                condition.code = Code::DdlLostInFailover.to_string();
+                condition.set_severity(Severity::Error);
             }
+            condition
         }));
     }
     monitored.set_conditions(Source::Ddl, left);
@@ -124,6 +131,10 @@ impl Deferred {
         );
         let row = session.query_opt(&sql, &[&next.id]).await.with_context(context)?;
         let Some(row) = row.filter(|row| row.get("is_free")) else { return Ok(true) };
+        // Other statements need no function, and the migration may be queued behind a statement that waits for them.
+        if row.get("has_target") && migrate::is_pending(&session, &monitored.cluster.tag).await? {
+            return Ok(false);
+        }
         let outcome = match run(monitored, &session, &next, &row).await {
             Ok(()) => "done".to_owned(),
             Err(error) if self.failures.allow_retry(&error) && !error.is_permanent() => return Err(error),

@@ -16,7 +16,7 @@ use pgleap_system::error::{Code, Result, WithContext};
 use crate::monitor::node::{MonitoredNode, Source};
 
 /// The application's DDL waits behind the locks of a round.
-pub(super) const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
+const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";
 
 /// Changes with the catalogs that a publisher's round reads. NULL on the subscriber, whose rounds always run.
 const CATALOG_CHANGES: &str = "SELECT sum(pg_stat_get_tuples_inserted(id) + pg_stat_get_tuples_updated(id) + \

@@ -1,27 +1,23 @@
 //! On the primary that subscribes: replicates roles and settings between switchovers, and reports what is
 //! missing.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_host::task::Task;
 use pgleap_postgres::shared;
-use pgleap_postgres::sql;
 use pgleap_system::error::Result;
 use tokio::time::Instant;
 
 use crate::monitor::node::{MonitoredNode, Source};
-use crate::replication::globals::{self, Mode, Problem, Report, Subscriber, legacy};
+use crate::replication::globals::{self, Problem, Report, Subscriber};
 
 /// With thousands of roles a pull takes long. The next one waits this many times as long, up to
 /// [`MERGE_RETRY_INTERVAL`].
 const BACKOFF_FACTOR: u32 = 20;
 /// Time between two merges while the publisher's state does not change. They try failed changes again.
 const MERGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between two polls for the rows of [`legacy::AlterSystem`], each of which needs a login.
-const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// A failure is reported after this time, so that a restart of the other agent causes no alarm.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The most problems that a node reports.
@@ -31,23 +27,13 @@ pub(super) struct Globals {
     monitored: Arc<MonitoredNode>,
     /// The connection, the result of its last merge, and when that ended.
     last: Option<(Subscriber, Report, Instant)>,
-    legacy_done: HashSet<String>,
-    /// Whether the operation may have the table `shared`.
-    is_legacy: bool,
     succeeded: Instant,
     delay: Duration,
 }
 
 impl Globals {
     pub fn new(monitored: Arc<MonitoredNode>) -> Globals {
-        Globals {
-            monitored,
-            last: None,
-            legacy_done: HashSet::new(),
-            is_legacy: true,
-            succeeded: Instant::now(),
-            delay: Duration::ZERO,
-        }
+        Globals { monitored, last: None, succeeded: Instant::now(), delay: Duration::ZERO }
     }
 }
 
@@ -60,14 +46,14 @@ impl Task for Globals {
         let pulled = self.pull(home).await;
         self.delay = Duration::ZERO;
         let mut problems = match &pulled {
-            Ok(least) => {
+            Ok(()) => {
                 self.succeeded = Instant::now();
-                self.delay = (begun.elapsed() * BACKOFF_FACTOR).clamp(*least, MERGE_RETRY_INTERVAL);
+                self.delay = (begun.elapsed() * BACKOFF_FACTOR).min(MERGE_RETRY_INTERVAL);
                 self.last.as_ref().map(|(_, report, _)| report.problems.clone()).unwrap_or_default()
             }
             Err(error) => {
                 if self.succeeded.elapsed() < FAILURE_GRACE_PERIOD || !monitored.subscribes().await? {
-                    return pulled.map(drop);
+                    return pulled;
                 }
                 vec![Problem::unknown(error.to_string())]
             }
@@ -75,7 +61,7 @@ impl Task for Globals {
         problems.sort_by_key(|problem| !problem.blocks);
         let conditions = problems.into_iter().take(MAX_PROBLEMS).map(|problem| problem.into_condition(home));
         monitored.set_conditions(Source::Globals, conditions);
-        pulled.map(drop)
+        pulled
     }
 
     fn next(&self, period: Duration) -> Option<Duration> {
@@ -84,31 +70,19 @@ impl Task for Globals {
 }
 
 impl Globals {
-    /// Returns the minimum delay until the next call. After an error it reconnects.
-    async fn pull(&mut self, home: &str) -> Result<Duration> {
+    /// After an error it reconnects.
+    async fn pull(&mut self, home: &str) -> Result<()> {
         let MonitoredNode { node: primary, cluster, config, tls, .. } = &*self.monitored;
         let side = self.monitored.side;
         let last = self.last.take();
-        if !self.is_legacy && self.monitored.is_open() {
-            return Ok(Duration::ZERO);
+        if self.monitored.is_open() {
+            return Ok(());
         }
         let session = shared::session(primary, home).await?;
-        let subscribes = globals::subscribes(&session, cluster, side).await?;
-        let mode = Mode::of(&session, &cluster.tag).await?;
-        self.is_legacy = mode == Mode::Table;
-        match mode {
-            Mode::Agents if subscribes => {}
-            Mode::Table if !sql::in_recovery(&session).await? => {
-                let session = sql::connect(primary, home).await?;
-                let rows = legacy::AlterSystem::prepare(&session, primary, &cluster.tag, side.name()).await?;
-                if subscribes {
-                    rows.while_subscribed(&session).await?;
-                } else {
-                    rows.after_switchover(&session, &mut self.legacy_done).await?;
-                }
-                return Ok(LEGACY_POLL_INTERVAL);
-            }
-            _ => return Ok(Duration::ZERO),
+        if !globals::subscribes(&session, cluster, side).await?
+            || !globals::are_replicated(&session, &cluster.tag).await?
+        {
+            return Ok(());
         }
         let subscriber = match last {
             Some((subscriber, report, at)) => {
@@ -117,7 +91,7 @@ impl Globals {
                     && !subscriber.has_changed(&report.digest).await?
                 {
                     self.last = Some((subscriber, report, at));
-                    return Ok(Duration::ZERO);
+                    return Ok(());
                 }
                 subscriber
             }
@@ -125,6 +99,6 @@ impl Globals {
         };
         let report = subscriber.replicate(&session).await?;
         self.last = Some((subscriber, report, Instant::now()));
-        Ok(Duration::ZERO)
+        Ok(())
     }
 }

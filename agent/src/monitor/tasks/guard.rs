@@ -61,7 +61,7 @@ pub(super) async fn round(monitored: Arc<MonitoredNode>) -> Result<()> {
         Action::Fence => {
             // Written first: a fence without a record would stay forever.
             records::save(&config.state_dir, operation, &node.name, &Guarded {})?;
-            // A subscription that an older agent created must keep applying behind the fence.
+            // The subscriptions must keep applying behind the fence.
             subscription_owner::bring_over(node, &sql::connect_any(node).await?, monitored.subscription())
                 .await?;
             // A step may have been faster, and its fence admits the other cluster's subscriptions.
@@ -122,7 +122,18 @@ mod tests {
         };
         let (marks, apply, lag) = (Vec::new(), Vec::new(), Err("unknown".into()));
         let (server, scheduler, read_only) = (Ok(server), None, false);
-        Sample { at_us: 0, server, fenced, read_only, scheduler, writer, lag, marks, apply }
+        Sample {
+            at_us: 0,
+            server,
+            fenced,
+            read_only,
+            scheduler,
+            writer,
+            lag,
+            awaits_resync: false,
+            marks,
+            apply,
+        }
     }
 
     #[test]

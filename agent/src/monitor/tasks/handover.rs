@@ -6,10 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_host::fence::pause_window;
 use pgleap_host::task::Task;
-use pgleap_postgres::{large_objects, shared, unlogged};
+use pgleap_postgres::shared;
 use pgleap_proto::traffic::Condition;
 use pgleap_system::error::{Code, Result, StepError};
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 
 use crate::monitor::node::{MonitoredNode, Source};
 use crate::switchover::handover::{self, Background};
@@ -98,7 +99,6 @@ impl Task for Copies {
 
 /// No retry helps with data above the limits. A switchover asks for consent to leave it behind.
 fn ignore_limits(error: StepError) -> Result<()> {
-    let is_limit =
-        [unlogged::OVER_LIMIT, large_objects::OVER_LIMIT].iter().any(|text| error.message.ends_with(text));
+    let is_limit = error.is(Code::HandoverFailed) && error.has_sqlstate(&SqlState::PROGRAM_LIMIT_EXCEEDED);
     if is_limit { Ok(()) } else { Err(error) }
 }

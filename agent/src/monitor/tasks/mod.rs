@@ -12,7 +12,7 @@ mod handover;
 mod heartbeat;
 mod lost_slots;
 mod maintenance;
-mod migration;
+mod migrate;
 pub(super) mod own_slots;
 mod promotion;
 mod ranges;
@@ -42,7 +42,7 @@ pub(super) fn start(scope: &Scope, monitored: &Arc<MonitoredNode>, primaries: Op
     if monitored.cluster.has_remote() {
         node.repeat(&table::LOST_SLOTS, lost_slots::round);
     }
-    node.spawn(&table::MIGRATION, migration::Migration::new);
+    node.spawn(&table::MIGRATION, migrate::Migrate::new);
     node.spawn(&table::DDL_UPKEEP, ddl_upkeep::Upkeep::new);
     node.repeat(&table::LIST_DDL, ddl::list);
     node.spawn(&table::GLOBALS, globals::Globals::new);

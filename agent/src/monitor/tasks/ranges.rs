@@ -99,13 +99,7 @@ impl Comparison {
             known_digest: self.publisher_digest,
             wanted: self.narrower.values().map(|(own, _)| own.clone()).collect(),
         };
-        match link.client().ranges(request).await {
-            // The publisher's agent has not been upgraded yet.
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                Ok(RangesReply { digest: self.publisher_digest, ..RangesReply::default() })
-            }
-            reply => Ok(link.reply(reply)?.into_inner()),
-        }
+        Ok(link.reply(link.client().ranges(request).await)?.into_inner())
     }
 
     fn conditions(&self, database: &str, used: &[ValueRange]) -> Vec<Condition> {

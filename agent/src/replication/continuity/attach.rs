@@ -132,7 +132,7 @@ pub async fn after_failover(cx: &Context, request: &Subscribe, failover: &Failov
     repair_sequences(cx, node, &request.slots).await?;
     let record = Attachment { request: request.clone(), timeline };
     let before = recorded(cx, request)?;
-    // Operations of older releases have no record.
+    // A subscription that was created without a permit has no record.
     let is_same = before.as_ref().map_or(!failover.promoted, |before| before.timeline == timeline);
     let fork = Some(Lsn(failover.fork_lsn)).filter(|fork| fork.is_valid());
     let mut databases = Vec::new();

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use pgleap_common::statements::schema_of;
 use pgleap_common::unsplit;
 use pgleap_host::state::records::{self, Record};
-use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::ddl;
 use pgleap_postgres::lease::lease_any;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::subscriptions::readable;
@@ -49,8 +49,6 @@ struct Position {
     origin: u64,
     /// In the subscriber's WAL, before the commits of all later transactions.
     wal: u64,
-    /// Only earlier releases use it.
-    failures: u8,
     unfinished: Option<Unfinished>,
 }
 
@@ -127,7 +125,6 @@ pub async fn check(state_dir: &Path, operation: &str, node: &Node) -> Result<Vec
             worker,
             origin: sql::lsn(row, "origin")?.0,
             wal: sql::lsn(row, "wal")?.0,
-            failures: 0,
             unfinished: None,
         };
         pids.push(worker.map(|(pid, _)| pid));
@@ -219,9 +216,8 @@ pub async fn check_start(cx: &Context, node: &Node, slot: &DatabaseSlot, origin:
     Ok(())
 }
 
-/// `None`: the database has the objects of an earlier release, which cannot record a gap.
+/// `None`: the database has no function to record a gap.
 async fn connect(of: &Attachment, slot: &DatabaseSlot) -> Result<Option<Session>> {
     let session = sql::connect(required(&of.request.node, "node")?, &slot.database).await?;
-    let installed = ddl::installed(&session, schema_of(&of.request.subscription)).await?;
-    Ok((installed == Installed::Current).then_some(session))
+    Ok(ddl::has_functions(&session, schema_of(&of.request.subscription)).await?.then_some(session))
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use pgleap_postgres::ddl;
+use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -25,14 +25,13 @@ impl Missed {
         Missed { after, until: None, is_skip: false }
     }
 
-    /// Records the gap on the subscriber, as precisely as the installed functions can.
+    /// Records the gap on the subscriber. That cannot wait for a migration, before which all tables are compared.
     pub async fn record(&self, session: &Session, schema: &str, reason: &str) -> Result<()> {
         let Missed { after, until, is_skip } = self;
         let until = until.map_or("NULL".to_owned(), |until| format!("'{until}'"));
-        let call = match ddl::version(session, schema).await? {
-            12.. => format!("record_span($1, {is_skip}, '{after}', {until}, NULL)"),
-            5.. if *is_skip => "record_skip($1)".to_owned(),
-            _ => "record_gap($1)".to_owned(),
+        let call = match ddl::installed(session, schema).await? {
+            Installed::Current => format!("record_span($1, {is_skip}, '{after}', {until}, NULL)"),
+            Installed::Nothing => "record_gap($1)".to_owned(),
         };
         let recorded = session.execute(&format!("SELECT {}.{call}", ident(schema)), &[&reason]).await;
         recorded.map(drop).with_context(|| "could not record a gap in replication")

@@ -41,12 +41,13 @@ impl Link {
     }
 
     pub async fn globals(&self, known_digest: &str, known_initial_id: &str) -> Result<GlobalsReply> {
-        let mut peer = self.peer.clone();
-        self.call(
-            "could not read roles and settings",
-            peer.globals(self.request(known_digest, known_initial_id)),
-        )
-        .await
+        let request = GlobalsRequest {
+            operation: self.operation.clone(),
+            node: Some(self.publisher.clone()),
+            known_digest: known_digest.to_owned(),
+            known_initial_id: known_initial_id.to_owned(),
+        };
+        self.call("could not read roles and settings", self.peer.clone().globals(request)).await
     }
 
     pub async fn user_mappings(&self, database: &str) -> Result<Vec<UserMapping>> {
@@ -64,7 +65,7 @@ impl Link {
         Ok((reply.current_lsn, reply.slots.iter().map(|slot| slot.confirmed_lsn).min().unwrap_or(0)))
     }
 
-    /// `None`: the publisher has become a standby, or its agent is of an earlier release.
+    /// `None`: the publisher has become a standby.
     pub async fn counters(&self) -> Result<Option<Counters>> {
         Ok(self.slot_positions().await?.counters)
     }
@@ -76,15 +77,6 @@ impl Link {
             nudge: false,
         };
         self.call("could not read the slot positions", self.peer.clone().slot_positions(request)).await
-    }
-
-    fn request(&self, known_digest: &str, known_initial_id: &str) -> GlobalsRequest {
-        GlobalsRequest {
-            operation: self.operation.clone(),
-            node: Some(self.publisher.clone()),
-            known_digest: known_digest.to_owned(),
-            known_initial_id: known_initial_id.to_owned(),
-        }
     }
 
     async fn call<T>(
@@ -102,16 +94,4 @@ impl Link {
             Err(status) => Err(peer_client::refused(host, context, &status)),
         }
     }
-}
-
-/// Whether the agent of the other primary can replicate global objects. `side` is the caller's own.
-pub async fn peer_is_current(cluster: &Cluster, side: Side, tls: &TlsIdentity) -> Result<bool> {
-    let link = Link::connect(cluster, side, tls).await?;
-    let call = async {
-        match link.peer.clone().globals(link.request("", "")).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Response::new(false)),
-            result => result.map(|reply| reply.map(|_| true)),
-        }
-    };
-    link.call("could not read roles and settings", call).await
 }

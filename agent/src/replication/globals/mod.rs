@@ -11,12 +11,10 @@
 //! | `problem.rs` | changes that were not applied, as `status` shows them |
 //! | `user_mappings.rs` | options of user mappings, which may contain passwords |
 //! | `remote.rs`, `verifiers.rs`, `claim.rs` | what differs if a node is remote; its passwords; its state before the copy |
-//! | `legacy.rs` | operations that still replicate through the table `shared` |
 
 mod base;
 mod claim;
 mod copy;
-pub(crate) mod legacy;
 mod link;
 mod merge;
 mod problem;
@@ -39,49 +37,22 @@ pub(crate) use base::{
 pub(crate) use claim::{Claim, FoundDatabase};
 pub(crate) use copy::{copy, copy_for_rehearsal, copy_to_remote};
 pub(crate) use link::Link;
-pub use link::peer_is_current;
 pub use problem::Problem;
 pub(crate) use read::for_changes;
 pub(crate) use subscriber::{Pass, subscribes};
 pub use subscriber::{Report, Subscriber};
 
-use pgleap_postgres::sql::{Session, ident};
-use pgleap_system::error::{Result, WithContext};
+use pgleap_postgres::ddl;
+use pgleap_postgres::sql::Session;
+use pgleap_system::error::Result;
 
-/// The database whose schema decides the [`Mode`]. Both clusters choose the same one.
+/// The database in which a cluster is asked about its global objects. Both clusters choose the same one.
 pub(crate) fn home<'d>(mut databases: impl Iterator<Item = &'d str>) -> Option<&'d str> {
     // A session with template1 would make CREATE DATABASE fail.
     databases.find(|database| *database != "template1")
 }
 
-/// How an operation replicates global objects. It can change from `Table` to `Agents` at any time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// Not at all: the release that started the operation did not replicate DDL.
-    Off,
-    /// Through the table `shared`: see [`legacy`].
-    Table,
-    /// From agent to agent.
-    Agents,
-}
-
-impl Mode {
-    /// Reads the mode from the operation's schema in the [`home`] database.
-    pub(crate) async fn of(home: &Session, schema: &str) -> Result<Mode> {
-        // Such an operation installs neither table.
-        if home.uses_pglogical() {
-            return Ok(Mode::Agents);
-        }
-        let [shared, ddl] = ["shared", "ddl"].map(|table| format!("{}.{table}", ident(schema)));
-        let sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL";
-        let row = home
-            .fetch_one(sql, &[&shared, &ddl])
-            .await
-            .with_context(|| format!("could not look up table {ddl}"))?;
-        Ok(match (row.get(0), row.get(1)) {
-            (true, _) => Mode::Table,
-            (false, true) => Mode::Agents,
-            (false, false) => Mode::Off,
-        })
-    }
+/// Whether the operation replicates global objects. `home` is a session with the [`home`] database.
+pub(crate) async fn are_replicated(home: &Session, schema: &str) -> Result<bool> {
+    Ok(home.uses_pglogical() || ddl::has_functions(home, schema).await?)
 }

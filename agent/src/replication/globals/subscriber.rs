@@ -25,7 +25,8 @@ use super::merge::{Action, merge};
 use super::problem::Problem;
 use super::renames::{self, Renames};
 use super::state::{Key, Property, Snapshot, State};
-use super::{Claim, Mode, legacy, read, remote, versions};
+use super::{Claim, are_replicated, read, remote, versions};
+use crate::replication::migrate;
 
 /// How a statement fails if replayed DDL creates or renames the same role at the same time. "tuple concurrently
 /// updated" is an internal error.
@@ -136,20 +137,16 @@ impl Subscriber {
         Ok(row.with_context(|| "could not check for placeholder roles")?.get(0))
     }
 
-    /// Pulls and merges, if the operation replicates from agent to agent. The caller holds the node's lock
+    /// Pulls and merges, if the operation replicates global objects. The caller holds the node's lock
     /// and knows that the node is fenced.
     pub(crate) async fn merge(&self, home: &Session, pass: Pass) -> Result<Report> {
         let (tag, operation) = (&self.cluster.tag, &self.cluster.operation);
-        if Mode::of(home, tag).await? != Mode::Agents {
+        if !are_replicated(home, tag).await? {
             return Ok(Report::default());
         }
         let known = records::load::<Progress>(&self.state_dir, operation, &self.node.name)?;
-        if known.is_none() && !home.uses_pglogical() {
-            // The last changes that came through the table `shared` are older than any that the agent pulls.
-            legacy::AlterSystem::prepare(home, &self.node, tag, self.side.name())
-                .await?
-                .while_subscribed(home)
-                .await?;
+        if known.as_ref().is_none_or(|known| known.copied) && !home.uses_pglogical() {
+            migrate::apply_left_settings(home, &self.node, tag).await?;
         }
         let digest = known.as_ref().filter(|_| pass == Pass::IfChanged).map_or("", |known| &known.digest);
         let reply = self.link.globals(digest, known.as_ref().map_or("", |known| &known.initial_id)).await?;

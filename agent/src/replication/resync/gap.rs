@@ -17,7 +17,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 
-use super::tasks::Tasks;
+use super::tasks::{OPEN_GAP, Tasks};
 use super::{POLL_INTERVAL, Resync};
 use crate::replication::validate::request::in_background;
 
@@ -75,12 +75,8 @@ impl Resync<'_> {
         if !tasks.query(OF_DROPPED_TABLES, &[]).await?.is_empty() {
             tasks.due().await?;
         }
-        // Operations that were started without this function only compare rows.
-        let checks_ddl = tasks.has_function("gap_request").await?;
-        let has_checked = checks_ddl && self.check_ddl(&tasks).await?;
-        if (has_checked || !checks_ddl)
-            && let Some(tables) = tasks.select::<Option<Vec<String>>>("close_gap()", &[]).await?
-        {
+        let has_checked = self.check_ddl(&tasks).await?;
+        if has_checked && let Some(tables) = tasks.select::<Option<Vec<String>>>("close_gap()", &[]).await? {
             self.record(database, &format!("repaired a gap in replication: {}", summary(&tables)));
             return Ok(Repair::Closed(tables));
         }
@@ -236,10 +232,13 @@ impl Resync<'_> {
 
 /// Whether the database of this subscription has an open gap.
 pub async fn is_open(node: &Node, database: &str, subscription: &str) -> Result<bool> {
-    match Tasks::connect(node, database, schema_of(subscription)).await? {
-        Some(tasks) => tasks.has_gap().await,
-        None => Ok(false),
+    let session = sql::connect(node, database).await?;
+    let schema = schema_of(subscription);
+    if !pgleap_postgres::ddl::is_recorded(&session, schema).await? {
+        return Ok(false);
     }
+    let gaps = session.execute(&OPEN_GAP.replace("{schema}", &sql::ident(schema)), &[]).await;
+    Ok(gaps.with_context(|| format!("could not look for a gap in database \"{database}\""))? > 0)
 }
 
 /// The names of those databases that have an open gap.

@@ -161,7 +161,6 @@ impl Load {
         let is_interruption = error.is_transient()
             || [reader::CHANGED, SqlState::LOCK_NOT_AVAILABLE].iter().any(|state| error.has_sqlstate(state));
         let reason = (!is_interruption).then_some(&error.message);
-        // Older versions of the SQL ignore this fact.
         let note = "UPDATE {schema}.ddl SET facts = facts || jsonb_build_object('interruption', $2::text) \
             WHERE id = (SELECT id FROM {schema}.load_task($1, 'started'))";
         let target = self.target();

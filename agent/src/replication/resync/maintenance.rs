@@ -62,19 +62,13 @@ const LEFT_INVALID: &str = "SELECT indexrelid::regclass::text \
 /// Whether this cluster's copy of a database has had maintenance.
 pub(crate) async fn exists(node: &Node, database: &str, schema: &str) -> Result<bool> {
     match Tasks::connect(node, database, schema).await? {
-        Some(tasks) if tasks.has_function("has_maintenance").await? => {
-            tasks.select("has_maintenance()", &[]).await
-        }
-        _ => Ok(false),
+        Some(tasks) => tasks.select("has_maintenance()", &[]).await,
+        None => Ok(false),
     }
 }
 
 /// Checks a script, and queues it. Returns its id.
 pub(super) async fn add(tasks: &Tasks, script: &str) -> Result<String> {
-    if !tasks.has_function("add_maintenance").await? {
-        let message = format!("database \"{}\" has the functions of an older release", tasks.database);
-        return Err(refusal(message, "Update the agents of both primaries, and wait a few seconds."));
-    }
     plan(tasks, script).await?;
     let added = tasks.select("add_maintenance($1)", &[&script]).await;
     added.map_err(|error| refusal(error.diagnostic.message, "Nothing has run. Correct the script."))

@@ -32,6 +32,7 @@ use serde::Deserialize;
 
 use self::influx::Influx;
 use self::tasks::{Action, Task, Tasks};
+use crate::replication::migrate;
 use crate::replication::validate::record::Progress;
 use crate::replication::validate::request::Compare;
 use crate::replication::validate::scope::Scope;
@@ -74,10 +75,9 @@ impl Resync<'_> {
         if databases.len() < self.params.slots.len() {
             return Err(StepError::new(
                 Code::ResyncFailed,
-                "cannot resynchronize tables with the functions of an older release",
+                "cannot resynchronize tables without the functions that replicate DDL",
             )
-            .with_detail("An operation that does not replicate DDL cannot resynchronize tables at all.")
-            .with_hint("Update the agents of both primaries."));
+            .with_hint("If \"pgleap status\" shows that a migration is pending, wait for it."));
         }
         let (mut found, mut named) = (Vec::new(), BTreeSet::new());
         for pattern in &self.params.tables {
@@ -153,13 +153,28 @@ impl Resync<'_> {
         self.compare(&databases, due, false).await.map(drop)
     }
 
+    /// Migrates a database first if necessary, because no monitor may look after it.
     async fn connect(&self) -> Result<Vec<Tasks>> {
-        let (node, schema) = (required(&self.params.node, "node")?, schema_of(&self.params.subscription));
+        let node = required(&self.params.node, "node")?;
+        let schema = schema_of(&self.params.subscription);
         let mut databases = Vec::new();
         for slot in &self.params.slots {
-            databases.extend(Tasks::connect(node, &slot.database, schema).await?);
+            let tasks = match Tasks::connect(node, &slot.database, schema).await {
+                Err(error) if error.is(Code::MigrationDelayed) => {
+                    Box::pin(migrate::run(node, &slot.database, schema, self.old_major()?)).await?;
+                    Tasks::connect(node, &slot.database, schema).await?
+                }
+                connected => connected?,
+            };
+            databases.extend(tasks);
         }
         Ok(databases)
+    }
+
+    fn old_major(&self) -> Result<u32> {
+        let params = self.params;
+        let is_forward = params.subscription == schema_of(&params.subscription);
+        Ok(required(if is_forward { &params.publisher_node } else { &params.node }, "node")?.major)
     }
 
     /// Drives all tasks until the `wanted` ones are copied, and returns those.

@@ -1,11 +1,12 @@
 //! The tasks of one database of the subscriber. `resync.sql` decides what is due; this module calls it.
 
-use pgleap_common::statements::ddl::GAP;
-use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::types::{FromSqlOwned, ToSql};
+
+use crate::replication::migrate;
 
 /// Notes in each task which outcome has become an event, so that only one caller reports it. `$1` is the token of a
 /// completed task. A recreated table gets a second task, which is no new start. Partitions stand for their parent.
@@ -32,6 +33,8 @@ const TAKE_RECREATED: &str = "
     UPDATE {schema}.ddl d SET facts = d.facts - 'recreated' FROM {schema}.tasks() AS t
     WHERE d.id = t.id AND t.facts ? 'recreated' AND d.facts ? 'recreated'
     RETURNING 'recreated relations, whose row types have new OIDs: ' || (t.facts ->> 'recreated')";
+
+pub(super) const OPEN_GAP: &str = "SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND tag = 'GAP'";
 
 /// What the agent has to do for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,11 +78,14 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// `None` if the database has the functions of an older release, or none.
+    /// `None` if the database has no functions for tasks. Fails if they have yet to be migrated.
     pub async fn connect(node: &Node, database: &str, schema: &str) -> Result<Option<Tasks>> {
         let session = sql::connect(node, database).await?;
-        let is_current = ddl::installed(&session, schema).await? == Installed::Current;
-        Ok(is_current.then(|| Tasks {
+        if !ddl::has_functions(&session, schema).await? {
+            return Ok(None);
+        }
+        migrate::refuse_pending(&session, node, database, schema).await?;
+        Ok(Some(Tasks {
             session,
             schema: ident(schema),
             database: database.to_owned(),
@@ -92,7 +98,7 @@ impl Tasks {
         let tasks = Tasks::connect(node, database, schema).await?.ok_or_else(|| {
             let message = format!("database \"{database}\" does not have the functions that replicate DDL");
             StepError::new(Code::DdlNotResolved, message)
-                .with_hint("If release 0.2 has started the operation, upgrade the agents of both primaries.")
+                .with_hint("If \"pgleap status\" shows that a migration is pending, wait for it.")
         })?;
         Ok(tasks.for_purpose(purpose))
     }
@@ -152,14 +158,7 @@ impl Tasks {
     }
 
     pub async fn has_gap(&self) -> Result<bool> {
-        let sql = format!("SELECT FROM {}.ddl WHERE outcome <> 'done' AND tag = '{GAP}'", self.schema);
-        Ok(self.session.execute(&sql, &[]).await.with_context(|| self.context())? > 0)
-    }
-
-    pub async fn has_function(&self, name: &str) -> Result<bool> {
-        let name = format!("{}.{name}", self.schema);
-        let row = self.session.query_one("SELECT to_regproc($1) IS NOT NULL", &[&name]).await;
-        Ok(row.with_context(|| self.context())?.get(0))
+        Ok(self.session.execute(&self.fill(OPEN_GAP), &[]).await.with_context(|| self.context())? > 0)
     }
 
     /// The result of a call of one of the operation's functions.

@@ -61,11 +61,7 @@ impl Background {
         }
         let home =
             globals::home(view.cluster.databases.iter().map(|one| one.database.as_str())).unwrap_or_default();
-        let publisher = match link.client().consumers(link.request(home)).await {
-            // An agent of an earlier release hands nothing over.
-            Err(status) if status.code() == tonic::Code::Unimplemented => ConsumersReply::default(),
-            reply => link.reply(reply)?.into_inner(),
-        };
+        let publisher = link.reply(link.client().consumers(link.request(home)).await)?.into_inner();
         if publisher.consumers.is_empty() {
             return Ok(publisher);
         }
@@ -155,7 +151,7 @@ impl Background {
                 let table = kind.replace('-', " ");
                 let verdict = match result {
                     // These are not copied either, so a switchover asks for consent.
-                    Err(error) if error.is(Code::HandoverFailed) || error.is(Code::AgentTooOld) => {
+                    Err(error) if error.is(Code::HandoverFailed) => {
                         format!("not compared: {}", error.message)
                     }
                     Err(error) => {

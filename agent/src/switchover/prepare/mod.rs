@@ -11,6 +11,7 @@ use tokio_postgres::Statement;
 pub(super) use self::source::{Source, source};
 pub(super) use self::target::{Confirmed, Target, confirmed, target};
 use super::sessions::Sessions;
+use crate::replication::migrate;
 use crate::replication::view::View;
 
 async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<Statement>> {
@@ -24,4 +25,12 @@ async fn prepare_all(view: &View, sessions: &Sessions, sql: &str) -> Result<Vec<
         })
     });
     try_join_all(prepare).await
+}
+
+/// Refuses until every database is migrated. So no migration runs during an attempt either.
+async fn check_migrated(view: &View, sessions: &Sessions) -> Result<()> {
+    let each = sessions.0.iter().map(|database| {
+        migrate::refuse_pending(&database.session, view.node(), &database.facts.database, &view.cluster.tag)
+    });
+    try_join_all(each).await.map(drop)
 }

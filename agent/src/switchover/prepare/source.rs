@@ -11,13 +11,12 @@ use pgleap_postgres::{ddl, subscription_owner};
 use pgleap_proto::traffic::{ArmSourceReply, ArmSourceRequest, FenceReply, HandoverOptions};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
-use tokio::sync::OwnedRwLockReadGuard;
 use tokio::time::Instant;
 use tokio_postgres::Statement;
 
-use super::prepare_all;
-use crate::replication::globals::{self, Mode, legacy};
-use crate::replication::view::View;
+use super::{check_migrated, prepare_all};
+use crate::replication::globals;
+use crate::replication::view::{View, missing_field};
 use crate::switchover::sessions::{Sessions, check_none_prepared, check_primary, flushed};
 use crate::switchover::tables::Schema;
 use crate::switchover::unlogged::Unlogged;
@@ -36,12 +35,9 @@ pub(in crate::switchover) struct Source {
     pub schemas: Vec<Schema>,
     pub unlogged: Vec<Unlogged>,
     pub options: HandoverOptions,
-    /// Whether changes of roles go through the table `shared`.
-    pub shares: bool,
     /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
     /// to the Fence call.
     pub fenced: Option<(Instant, FenceReply)>,
-    _no_migration: OwnedRwLockReadGuard<()>,
 }
 
 pub(in crate::switchover) async fn source(
@@ -50,21 +46,15 @@ pub(in crate::switchover) async fn source(
 ) -> Result<(Source, ArmSourceReply)> {
     let view = View::of(&call.config, request.cluster, request.side)?;
     let (node, tag) = (view.node(), view.cluster.tag.clone());
-    let no_migration = fence::exclude_migrations(node).await;
+    let options = request.handover_options.ok_or_else(|| missing_field("handover_options"))?;
     let sessions = Sessions::open(&view).await?;
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
+    check_migrated(&view, &sessions).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
     // Without the lock, which would stop the heartbeat while the participants wait.
     handover::recover(node, session).await?;
-    let (handover, mut notes) = match &request.handover_options {
-        Some(options) => {
-            let (handover, notes) =
-                handover::prepare_source(&call.primary(&view, &sessions, options)).await?;
-            (Some(handover), notes)
-        }
-        None => (None, Vec::new()),
-    };
+    let (handover, mut notes) = handover::prepare_source(&call.primary(&view, &sessions, &options)).await?;
     if node.is_remote() {
         notes.extend(Box::pin(passwords::test(&call.config.state_dir, &view, session)).await?);
     }
@@ -78,8 +68,7 @@ pub(in crate::switchover) async fn source(
         .with_detail("An earlier switchover attempt has not been aborted yet.")
         .with_hint("Retry the switchover after that attempt has been aborted."));
     }
-    if handover.is_none()
-        || view.cluster.has_remote()
+    if view.cluster.has_remote()
         || !schedulers::running(session).await?.is_some_and(|one| one.can_be_stopped())
     {
         check_no_jobs(&view, session).await?;
@@ -141,32 +130,13 @@ pub(in crate::switchover) async fn source(
         timeline: place.timeline,
         system_identifier: place.system_identifier,
         notes,
-        seals_slots_in_use: true,
-        handover,
+        handover: Some(handover),
         synchronous: quorum::is_configured(session).await?,
     };
-    let (token, options) = (call.token.clone(), request.handover_options.unwrap_or_default());
+    let token = call.token.clone();
     // When this node subscribes again, it starts from the other cluster's initial state.
     globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
-    let shares = Mode::of(session, &tag).await? == Mode::Table;
-    // This leaves less for the pause, and the server has planned the statement.
-    legacy::share(session, &tag, view.row()).await?;
-    Ok((
-        Source {
-            token,
-            view,
-            sessions,
-            fence,
-            marks,
-            schemas,
-            unlogged,
-            options,
-            shares,
-            fenced: None,
-            _no_migration: no_migration,
-        },
-        reply,
-    ))
+    Ok((Source { token, view, sessions, fence, marks, schemas, unlogged, options, fenced: None }, reply))
 }
 
 /// Checks that the marker table has both of its rows in every database.

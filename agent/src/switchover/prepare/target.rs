@@ -17,15 +17,14 @@ use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::{Code, Result, StepError};
 use pgleap_system::peer_client;
 use pgleap_system::wait::Wait;
-use tokio::sync::OwnedRwLockReadGuard;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::Statement;
 use tonic::transport::Channel;
 
-use super::prepare_all;
+use super::{check_migrated, prepare_all};
 use crate::replication::continuity::{own_slots, skips};
 use crate::replication::definitions;
-use crate::replication::globals::{Mode, Pass, Subscriber, legacy};
+use crate::replication::globals::{Pass, Subscriber};
 use crate::replication::link::Link;
 use crate::replication::view::{View, missing_field};
 use crate::switchover::lag_limit::LagLimit;
@@ -50,8 +49,8 @@ pub(in crate::switchover) struct Target {
     pub fence: Fence,
     pub writers: Vec<Writer>,
     pub left_ddl: Vec<LeftDdl>,
-    /// The counters at the end of the preparation. None: the source's agent does not report its own.
-    pub counters: Option<Counters>,
+    /// The counters at the end of the preparation.
+    pub counters: Counters,
     /// Whether each database has muted triggers.
     pub has_muted_triggers: Vec<bool>,
     /// The apply workers at the last check for skipped transactions.
@@ -60,8 +59,6 @@ pub(in crate::switchover) struct Target {
     pub sequences: Vec<SequenceState>,
     pub marks: Vec<Statement>,
     pub globals: Subscriber,
-    /// None unless the operation has the table `shared`.
-    pub legacy_settings: Option<legacy::AlterSystem>,
     /// Connection to the agent of the source.
     pub peer: PeerClient<Channel>,
     /// Whether the decision has to wait for synchronous standbys.
@@ -69,7 +66,6 @@ pub(in crate::switchover) struct Target {
     /// For the handover.
     pub link: Link,
     pub options: HandoverOptions,
-    _no_migration: OwnedRwLockReadGuard<()>,
 }
 
 pub(in crate::switchover) async fn target(
@@ -79,7 +75,8 @@ pub(in crate::switchover) async fn target(
     let view = View::of(&call.config, request.cluster, request.side)?;
     let side = Side::of_message(request.side).ok_or_else(|| missing_field("side"))?;
     let (node, tag) = (view.node(), view.cluster.tag.clone());
-    let no_migration = fence::exclude_migrations(node).await;
+    let options = request.handover_options.ok_or_else(|| missing_field("handover_options"))?;
+    let mut handover = request.handover.ok_or_else(|| missing_field("handover"))?;
     let other = view.other().clone();
     if let Some(source) = other.node.as_ref().filter(|source| source.swaps_port) {
         Box::pin(pgleap_host::upgrade::one_server::prepare(&call.config, source, node)).await?;
@@ -90,6 +87,7 @@ pub(in crate::switchover) async fn target(
     let sessions = sessions.with_one_more(&view).await?;
     let session = sessions.any()?;
     let place = check_primary(&view, session).await?;
+    check_migrated(&view, &sessions).await?;
     standbys::wait(&view, &sessions, flushed(session).await?).await?;
     let needs_quorum = if quorum::is_configured(session).await? {
         !request.ignore_quorum
@@ -149,9 +147,8 @@ pub(in crate::switchover) async fn target(
         sequences: request.sequences,
         globals: Subscriber::connect(&call.config, &view.cluster, side, &call.tls).await?,
         link: Link::connect(&view, &call.tls).await?,
-        options: request.handover_options.unwrap_or_default(),
-        legacy_settings: None,
-        counters: None,
+        options,
+        counters: Counters::default(),
         has_muted_triggers: Vec::new(),
         checked_workers: Vec::new(),
         view,
@@ -159,7 +156,6 @@ pub(in crate::switchover) async fn target(
         fence,
         peer,
         needs_quorum,
-        _no_migration: no_migration,
     };
     check_tables(&mut target, Duration::from_millis(request.wait_ms)).await?;
     let Target { view, sequences, .. } = &target;
@@ -175,11 +171,10 @@ pub(in crate::switchover) async fn target(
     let mut is_behind = false;
     // Twice, because the source continues while a large deficit is made up.
     for _ in 0..2 {
-        let source = wait_for_lag(&mut target, &mut lag_limit, request.wait_ms).await?;
-        let Some(source) = source.counters else { break };
+        let source = wait_for_lag(&mut target, &mut lag_limit, request.wait_ms).await?.counters;
         let limit = Wait::of(Duration::from_millis(request.wait_ms));
-        let own = counters::put_ahead(&target, source, limit).await?;
-        (target.counters, is_behind) = (Some(own), pgleap_postgres::counters::is_behind(own, source));
+        target.counters = counters::put_ahead(&target, source, limit).await?;
+        is_behind = pgleap_postgres::counters::is_behind(target.counters, source);
     }
     notes.extend(is_behind.then(|| {
         let node = &target.view.node().name;
@@ -187,35 +182,20 @@ pub(in crate::switchover) async fn target(
             "transaction IDs or OIDs go backwards, because those of remote node {node} are too far behind"
         )
     }));
-    notes.extend(target.counters.is_none().then(|| {
-        format!("transaction IDs may go backwards, because the agent on host {host} is of an earlier release")
-    }));
     crate::replication::throughput::settings::restore(target.sessions.any()?).await?;
     let muted = target.sessions.0.iter().map(|database| ddl::has_triggers_to_mute(&database.session));
     target.has_muted_triggers = try_join_all(muted).await?;
     target.checked_workers = check_for_skips(call, &target.view).await?;
-    let home = target.sessions.any()?;
-    if Mode::of(home, &tag).await? == Mode::Table {
-        let rows = legacy::AlterSystem::prepare(home, target.view.node(), &tag, target.view.row()).await?;
-        rows.while_subscribed(home).await?;
-        legacy::forget_changes(home, &tag, target.view.row()).await?;
-        target.legacy_settings = Some(rows);
-    }
-    target.globals.merge(home, Pass::Always).await?;
-    let mut handover = request.handover;
-    if let Some(handover) = &mut handover {
-        let primary = call.primary(&target.view, &target.sessions, &target.options);
-        notes.extend(handover::prepare_target(&primary, &target.link, handover).await?);
-    }
+    target.globals.merge(target.sessions.any()?, Pass::Always).await?;
+    let primary = call.primary(&target.view, &target.sessions, &target.options);
+    notes.extend(handover::prepare_target(&primary, &target.link, &mut handover).await?);
     Box::pin(slots::catch_up(&target.view, &target.sessions, &held)).await?;
     slots::advance(&target.view, &target.sessions, &held).await?;
     let reply = ArmTargetReply {
         timeline: place.timeline,
         system_identifier: place.system_identifier,
         notes,
-        takes_positions: true,
-        takes_changes: true,
-        handover,
+        handover: Some(handover),
     };
     Ok((target, reply))
 }
@@ -325,7 +305,10 @@ pub(in crate::switchover) async fn confirmed(target: &Target, nudge: bool) -> Re
         lowest = Some(lowest.map_or(at.clone(), |low| low.min(at)));
     }
     let (lowest, slot) = lowest.ok_or_else(|| StepError::unspecified("the cluster has no database"))?;
-    Ok(Confirmed { current: Lsn(reply.current_lsn), lowest, slot, counters: reply.counters })
+    let counters = reply.counters.ok_or_else(|| {
+        StepError::new(Code::NodeIsStandby, format!("the publisher on host {host} has become a standby"))
+    })?;
+    Ok(Confirmed { current: Lsn(reply.current_lsn), lowest, slot, counters })
 }
 
 /// How far behind the slowest database is.
@@ -334,7 +317,7 @@ pub(in crate::switchover) struct Confirmed {
     pub lowest: Lsn,
     pub slot: String,
     /// The source's counters.
-    pub counters: Option<Counters>,
+    pub counters: Counters,
 }
 
 async fn wait_for_lag(target: &mut Target, limit: &mut LagLimit, wait_ms: u64) -> Result<Confirmed> {

@@ -41,24 +41,15 @@ fn position(sequence: &SequenceState) -> Position {
     (sequence.last_value, sequence.is_called)
 }
 
-/// The positions of the source's sequences after its fence, in the order in which it had `listed` them. An
-/// older agent or coordinator sends `named` instead of `packed`.
-pub(super) fn positions(
-    listed: &[SequenceState],
-    named: &[SequenceState],
-    packed: Option<&SequencePositions>,
-) -> Result<Vec<Position>> {
-    let positions: Vec<Position> = match packed {
-        Some(packed) => packed.last_values.iter().copied().zip(packed.called.iter().copied()).collect(),
-        None if named.iter().map(key).eq(listed.iter().map(key)) => named.iter().map(position).collect(),
-        None => return Err(position_mismatch()),
-    };
-    if positions.len() == listed.len() { Ok(positions) } else { Err(position_mismatch()) }
-}
-
-fn position_mismatch() -> StepError {
-    StepError::unspecified("the positions do not match the sequences that the publisher listed")
-        .with_hint(RETRY_HINT)
+/// The positions of the source's sequences after its fence, in the order in which it had `listed` them.
+pub(super) fn positions(listed: &[SequenceState], sent: &SequencePositions) -> Result<Vec<Position>> {
+    let positions: Vec<Position> =
+        sent.last_values.iter().copied().zip(sent.called.iter().copied()).collect();
+    if positions.len() == listed.len() {
+        return Ok(positions);
+    }
+    Err(StepError::unspecified("the positions do not match the sequences that the publisher listed")
+        .with_hint(RETRY_HINT))
 }
 
 /// Lists the differences between the sequences of two clusters: missing ones and other definitions, but not
@@ -183,13 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn positions_come_with_names_or_without_and_are_those_of_the_list() {
-        let (listed, named) = ([sequence(1, 1, 9, 5)], [sequence(1, 1, 9, 7)]);
-        let packed = SequencePositions { last_values: vec![8], called: vec![true] };
-        assert_eq!(positions(&listed, &named, None).unwrap(), [(7, false)]);
-        assert_eq!(positions(&listed, &[], Some(&packed)).unwrap(), [(8, true)]);
-        assert!(positions(&listed, &[SequenceState::default()], None).is_err());
-        assert!(positions(&listed, &[], None).is_err() && positions(&[], &[], Some(&packed)).is_err());
+    fn positions_are_those_of_the_list() {
+        let listed = [sequence(1, 1, 9, 5)];
+        let sent = SequencePositions { last_values: vec![8], called: vec![true] };
+        assert_eq!(positions(&listed, &sent).unwrap(), [(8, true)]);
+        assert!(positions(&listed, &SequencePositions::default()).is_err());
+        assert!(positions(&[], &sent).is_err());
     }
 
     proptest! {

@@ -166,8 +166,8 @@ DECLARE
       'apply the change manually, then run: INSERT INTO {schema}.by_hand VALUES (''%s''). Replication then resumes.',
       NEW.id)
     || coalesce(
-      ' Or resynchronize table ' || (NEW.facts #>> '{outlines,0,name,0}') || '.'
-        || (NEW.facts #>> '{outlines,0,name,1}') || ': pgleap resync.',
+      ' Or run: pgleap resync CLUSTER --tables ' || (NEW.facts #>> '{outlines,0,name,0}') || '.'
+        || (NEW.facts #>> '{outlines,0,name,1}'),
       '');
   shown oid[];
 BEGIN
@@ -257,7 +257,7 @@ BEGIN
         AND EXISTS (SELECT FROM {schema}.ddl WHERE outcome <> 'done' AND outcome = 'later')
       THEN
         RAISE EXCEPTION USING ERRCODE = SQLSTATE,
-          MESSAGE = format('pgleap: %s is waiting for an index build: %s', NEW.tag, SQLERRM);
+          MESSAGE = format('pgleap: %s is waiting for an index build {waiting}: %s', NEW.tag, SQLERRM);
       ELSIF {schema}.resync_instead(NEW.facts) THEN
         RAISE WARNING 'pgleap: % of % could not be replayed, so the table is resynchronized: %', NEW.tag,
           NEW.facts ->> 'object', SQLERRM;

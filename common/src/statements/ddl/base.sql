@@ -1,4 +1,4 @@
--- The objects that release d7a66c2 also has. The migration keeps them, and the tables' rows.
+-- The objects that every migration keeps, with the tables' rows.
 
 -- One row for each DDL statement. It reaches the subscriber in order with the rows of its transaction.
 CREATE TABLE {schema}.ddl (

@@ -11,7 +11,7 @@ BEGIN
   IF entry.outcome IS NULL AND entry.tag NOT IN ('TRUNCATE', 'CLUSTER', 'REASSIGN OWNED')
     AND NOT {schema}.gap() ? 'checked'
   THEN
-    RAISE 'pgleap: % is waiting for the DDL of a gap in replication', entry.tag
+    RAISE 'pgleap: % is waiting for the DDL of a gap in replication {waiting}', entry.tag
       USING HINT = 'The agents of both primaries must be running.';
   END IF;
   RETURN true;

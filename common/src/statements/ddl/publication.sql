@@ -73,7 +73,7 @@ BEGIN
   RETURN added;
 END $$;
 
--- The same by name. The replay of release d7a66c2 calls it after the migration.
+-- The same by name. The replay that runs migrate/replace_first.sql calls it afterwards.
 CREATE FUNCTION {schema}.follow(tables jsonb) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
   PERFORM {schema}.track(ARRAY(

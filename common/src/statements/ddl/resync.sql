@@ -345,8 +345,8 @@ BEGIN
       RETURN;
     END IF;
     PERFORM {schema}.make_stale(t) FROM unnest(ids) AS t WHERE NOT {schema}.is_stale(t);
-    -- The agent has to save the rows first, unless it is too old for that. The publisher may name tables that it has
-    -- not seen.
+    -- The agent has to save the rows first, if its request says that it does. The publisher may name tables that it
+    -- has not seen.
     SELECT relation::regclass AS name, is_pending INTO kept
     FROM {schema}.tasks()
     WHERE answer -> 'request' ? 'releases' AND step = 'stale'

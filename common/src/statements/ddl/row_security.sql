@@ -31,7 +31,7 @@ END $$;
 
 -- Announces a table once per transaction, and notes that in table state. A parameter has the note's address, because a
 -- search would make serializable transactions conflict. Any user can set it, so only the note counts.
--- A subscriber with an older SQL version ignores the announcement.
+-- A subscriber that has not been migrated may ignore the announcement.
 CREATE FUNCTION {schema}.announce_forced(relation oid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off
 SET enable_tidscan = on AS $$
 DECLARE

@@ -30,7 +30,7 @@ DECLARE
 BEGIN
   IF stream IS NULL THEN RETURN coalesce(NEW, OLD); END IF;
   IF TG_RELID <> '{schema}.marker'::regclass OR TG_OP <> 'UPDATE' THEN
-    RAISE 'pgleap: this change is waiting until the streams have been folded into one'
+    RAISE 'pgleap: this change is waiting until the streams have been folded into one {waiting}'
       USING HINT = 'The agent of this node must be running.';
   END IF;
   SELECT label::bigint[] INTO STRICT received

@@ -30,7 +30,7 @@ BEGIN
     SELECT FROM {schema}.ddl
     WHERE outcome <> 'done' AND outcome = 'pending' AND tag = 'ALTER TYPE' AND facts ->> 'xid' <> txid_current()::text
   ) THEN
-    RAISE 'pgleap: % is waiting for a new value of an enum type', entry.tag
+    RAISE 'pgleap: % is waiting for a new value of an enum type {waiting}', entry.tag
       USING HINT = 'The agent of this node must be running.';
   END IF;
   entry.facts := entry.facts - '{superuser, empty, target, for_copy}'::text[]

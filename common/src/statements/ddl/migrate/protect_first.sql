@@ -1,4 +1,4 @@
--- For an operation of release d7a66c2 that cannot be migrated yet.
+-- For version 1, until it can be replaced.
 DO $$
 DECLARE statement text;
 BEGIN

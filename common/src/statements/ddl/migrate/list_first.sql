@@ -1,4 +1,4 @@
--- Lists the tables of a publication of release d7a66c2, which stays FOR ALL TABLES until the migration. With `lock`,
+-- Lists the tables of a publication of version 1, which stays FOR ALL TABLES until the migration. With `lock`,
 -- this first waits for the transactions that have written to those that it adds.
 DO $$
 DECLARE

@@ -1,4 +1,4 @@
--- Removes what release d7a66c2 installed, except the objects of base.sql. It runs within that release's replay, whose
+-- Removes what version 1 has, except the objects of base.sql. It runs within that version's replay, whose
 -- function `run` is dropped by its caller.
 DO $$
 DECLARE statement text;
