@@ -106,6 +106,17 @@ async fn stale_fencing_token_is_refused_after_agent_restart() {
 }
 
 #[tokio::test]
+async fn step_waits_for_an_agent_with_another_protocol() {
+    let directory = tempfile::tempdir().unwrap();
+    let world = World::new(Behaviour::OtherProtocol);
+    let runner = runner(directory.path(), &world);
+    let Outcome::Blocked(blocked) = run(&runner, 1, Verb::Do).await else { panic!("not blocked") };
+    assert!(blocked.diagnostic().is(Code::AgentTooOld));
+    world.behave(Behaviour::Plain);
+    assert!(!already(&run(&runner, 1, Verb::Do).await));
+}
+
+#[tokio::test]
 async fn blocked_step_reports_reason_and_can_run_later() {
     let directory = tempfile::tempdir().unwrap();
     let world = World::new(Behaviour::Blocked);

@@ -1,5 +1,5 @@
-//! The states in status messages. They are strings on the wire and in JSON, so an accessor returns `None` for a
-//! state that only a later release knows.
+//! The states in status messages. They are strings on the wire and in JSON, so an accessor returns `None` for an
+//! unknown state.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;

@@ -142,7 +142,7 @@ impl<'a> Database<'a> {
             (Action::Suspend, false) => subscriber::suspend(self, server).await,
             (Action::Remove, true) => publisher::remove(self, server).await,
             (Action::Remove, false) => subscriber::remove(self, server).await,
-            _ => Err(StepError::new(Code::IncompatibleRequest, "this agent is older than the coordinator")),
+            _ => Err(StepError::new(Code::IncompatibleRequest, "the request has no valid action")),
         }?;
         pgleap_common::failpoint::reach_of("database.changed", &format!("{action:?}"))
             .await

@@ -21,7 +21,7 @@ use crate::replication::resync::{Resync, gap, maintenance};
 use crate::replication::saving::{Data, Saver};
 use crate::replication::validate::record;
 use crate::replication::validate::request::Compare;
-use crate::replication::{continuity, globals};
+use crate::replication::{continuity, globals, migrate};
 use crate::switchover::{slotless_key, unmonitored_writes};
 
 /// A dump is repeated with the members that were added to extensions.
@@ -292,6 +292,9 @@ pub(super) async fn remove(database: &Database<'_>, server: &Session) -> Result<
         database.execute(server, &format!("ALTER DATABASE {} IS_TEMPLATE false", ident(name))).await?;
         subscriptions::drop_without_slot(&sql::connect(view.node(), name).await?, view.subscription())
             .await?;
+        let old = required(&required(&view.cluster.old_leader, "old_leader")?.node, "node")?;
+        // No task migrates a database that is not replicated.
+        migrate::run(view.node(), name, &view.cluster.tag, old.major).await?;
         if maintenance::exists(view.node(), name, &view.cluster.tag).await? {
             labels::put(server, &maintenance_key(database), &true).await?;
         }

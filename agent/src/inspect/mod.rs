@@ -95,7 +95,6 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         poolers,
         balancers,
         unreadable_files,
-        knows_remote_nodes: true,
         snapshot,
         ..InspectReply::default()
     }

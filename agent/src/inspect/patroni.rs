@@ -52,15 +52,12 @@ async fn query(config: &AgentConfig, node: &Node, patroni: &Patroni) -> Result<P
         members: cluster.members.iter().map(member).collect(),
         synchronous_mode: if mode.is_null() { String::new() } else { mode.to_string() },
         hba: source(&file, &dynamic).name().to_owned(),
-        puts_fence_back: true,
         required_standbys: required_standbys(&dynamic),
-        removal_refused: Some(
-            daemon
-                .check_removable(config)
-                .and_then(|()| daemon.check_takeover(config))
-                .err()
-                .map(|error| error.to_string())
-                .unwrap_or_default(),
-        ),
+        removal_refused: daemon
+            .check_removable(config)
+            .and_then(|()| daemon.check_takeover(config))
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default(),
     })
 }

@@ -32,7 +32,7 @@ pub(super) async fn facts(node: &Node, target: &Conninfo, is_remote: bool) -> Re
         passwordless,
         sql_diagnostic: sql.map(|error| error.diagnostic),
         replication_diagnostic: replication.map(|error| error.diagnostic),
-        unreachable: Some(UNREACHABLE_MESSAGES.iter().any(|message| lowercase.contains(message))),
+        unreachable: UNREACHABLE_MESSAGES.iter().any(|message| lowercase.contains(message)),
     }
 }
 

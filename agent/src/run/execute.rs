@@ -28,6 +28,10 @@ pub(super) async fn perform(earlier: Option<Run>, step: Box<dyn Step>, cx: Conte
     let result = if undo { undo_step(&*step, &cx).await } else { apply_step(&*step, &cx).await };
     match result {
         Ok(outcome) => Finished { outcome: Some(outcome) },
+        // The coordinator repeats the step until the other agent has been updated.
+        Err(error) if error.is(Code::AgentTooOld) => {
+            Finished { outcome: Some(finished::Outcome::Blocked(Blocked::new(error.diagnostic))) }
+        }
         Err(error) if error.evidence.is_empty() => {
             failed(error.with_evidence(cx.report.last_lines(EVIDENCE_LINES)))
         }

@@ -169,11 +169,7 @@ impl Runner {
         let undo = is_undo(verb).ok_or_else(|| invalid("specifies neither do nor undo"))?;
         let implementation = action.clone().and_then(|action| (self.steps)(action)).ok_or_else(|| {
             let message = format!("this agent does not support the action of step {step}");
-            RunError::Invalid(
-                Diagnostic::new(Code::IncompatibleRequest, message)
-                    .with_detail("The coordinator is newer than the agent.")
-                    .with_hint("Update pgleap-agent."),
-            )
+            RunError::Invalid(Diagnostic::new(Code::IncompatibleRequest, message))
         })?;
 
         let mut registry = self.runs.lock().await;

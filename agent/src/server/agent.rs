@@ -48,11 +48,7 @@ impl Agent for AgentService {
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         self.callers.reads(&request, "connect to an agent")?;
         let journal = &self.host.journal;
-        let HelloRequest { known, offers } = request.into_inner();
-        if offers != journal.expects_offers() {
-            tracing::info!(offers, "changed whether other agents need an offer to read");
-            journal.expect_offers(offers).map_err(journal_failure)?;
-        }
+        let known = request.into_inner().known;
         let identity = journal.identity();
         let remembers = known.is_some_and(|known| journal.remembers(&known));
         let operations = journal.operations().map_err(journal_failure)?;
@@ -61,7 +57,6 @@ impl Agent for AgentService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             identity: Some(identity),
             remembers,
-            knows_remote_nodes: true,
             operations,
         }))
     }

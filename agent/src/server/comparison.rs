@@ -86,10 +86,7 @@ async fn compare(
             Some(What::Indexes(params)) => {
                 indexes::check(params, report).await.map(output::Kind::CheckedIndexes)
             }
-            None => {
-                Err(StepError::new(Code::IncompatibleRequest, "this agent is older than the coordinator")
-                    .with_hint("Update pgleap-agent."))
-            }
+            None => Err(StepError::new(Code::IncompatibleRequest, "the request names nothing to compare")),
         }
     };
     until_switchover(operation, work).await

@@ -17,19 +17,14 @@ use tonic::Status;
 use super::{Host, ReplyStream};
 use crate::replication::globals::{publisher, user_mappings};
 
-/// What was offered of this node to this peer. `None` if the coordinators make no offers; every agent may
-/// then read every node.
-fn offered(host: &Host, peer: &Peer, node: Option<&Node>) -> Result<Option<Offered>, Status> {
-    if !host.journal.expects_offers() {
-        return Ok(None);
-    }
+/// What was offered of this node to this peer.
+fn offered(host: &Host, peer: &Peer, node: Option<&Node>) -> Result<Offered, Status> {
     let name = node.map_or("", |node| node.name.as_str());
     let offered = readers::find(&host.config.state_dir, &peer.name, name);
     let offered = offered.map_err(|error| error.into_status(tonic::Code::Internal))?;
-    offered.map(Some).ok_or_else(|| not_offered(&format!("node {name} of host {}", host.config.host), peer))
+    offered.ok_or_else(|| not_offered(&format!("node {name} of host {}", host.config.host), peer))
 }
 
-/// Released agents recognize this error by the words "is not offered", and do not retry.
 fn not_offered(object: &str, peer: &Peer) -> Status {
     Diagnostic::unspecified(format!("{object} is not offered to {peer}"))
         .with_detail("Coordinators offer only what an operation needs, and only while it is in progress.")
@@ -37,20 +32,15 @@ fn not_offered(object: &str, peer: &Peer) -> Status {
 }
 
 /// As [`offered`], for the content of one database. Returns the offered node.
-fn offered_database(
-    host: &Host,
-    peer: &Peer,
-    node: Option<Node>,
-    database: &str,
-) -> Result<Option<Node>, Status> {
-    let Some(offered) = offered(host, peer, node.as_ref())? else { return Ok(node) };
+fn offered_database(host: &Host, peer: &Peer, node: Option<&Node>, database: &str) -> Result<Node, Status> {
+    let offered = offered(host, peer, node)?;
     if offered.databases.iter().any(|known| known == database) {
-        return Ok(Some(offered.node));
+        return Ok(offered.node);
     }
     Err(not_offered(&format!("database \"{database}\" of node {}", offered.node.name), peer))
 }
 
-/// The offered node, for a call that returns secrets. That needs an explicit offer of a database that is
+/// The offered node, for a call that returns secrets. That needs an offer of a database that is
 /// `wanted`, which only the host of the other primary has.
 pub(super) fn offered_secrets(
     host: &Host,
@@ -58,9 +48,11 @@ pub(super) fn offered_secrets(
     node: Option<&Node>,
     wanted: impl Fn(&String) -> bool,
 ) -> Result<Node, Status> {
-    let offered = offered(host, peer, node)?.filter(|offered| offered.databases.iter().any(wanted));
-    let denied = || not_offered(&format!("access to the passwords on host {}", host.config.host), peer);
-    offered.map(|offered| offered.node).ok_or_else(denied)
+    let offered = offered(host, peer, node)?;
+    if offered.databases.iter().any(wanted) {
+        return Ok(offered.node);
+    }
+    Err(not_offered(&format!("access to the passwords on host {}", host.config.host), peer))
 }
 
 /// The roles and settings of a node.
@@ -86,13 +78,13 @@ pub(super) async fn user_mappings(
     Ok(UserMappingsReply { mappings })
 }
 
-/// The publisher's part of a resynchronization. It needs an explicit offer, because it writes.
+/// The publisher's part of a resynchronization.
 pub(super) async fn resync(host: &Host, peer: &Peer, request: ResyncRequest) -> Result<ResyncReply, Status> {
     let node = offered_secrets(host, peer, request.node.as_ref(), |database| *database == request.database)?;
     crate::replication::resync::publisher::answer(&node, &request).await.map_err(failed)
 }
 
-/// A part of a schema snapshot. It needs an explicit offer, because definitions may contain secrets.
+/// A part of a schema snapshot. It needs an offer of its own, because definitions may contain secrets.
 pub(super) async fn schema_snapshot(
     host: &Host,
     peer: &Peer,
@@ -112,7 +104,7 @@ pub(super) async fn tables(
     peer: &Peer,
     mut request: TablesRequest,
 ) -> Result<TablesReply, Status> {
-    request.node = offered_database(host, peer, request.node, &request.database)?;
+    request.node = Some(offered_database(host, peer, request.node.as_ref(), &request.database)?);
     crate::replication::validate::tables::tables(request).await.map_err(failed)
 }
 
@@ -122,11 +114,9 @@ pub(super) async fn slot_positions(
     peer: &Peer,
     mut request: SlotPositionsRequest,
 ) -> Result<SlotPositionsReply, Status> {
-    let mut databases = None;
-    if let Some(offered) = offered(host, peer, request.node.as_ref())? {
-        (request.node, databases) = (Some(offered.node), Some(offered.databases));
-    }
-    crate::replication::validate::positions::slot_positions(request, databases.as_deref())
+    let offered = offered(host, peer, request.node.as_ref())?;
+    request.node = Some(offered.node);
+    crate::replication::validate::positions::slot_positions(request, Some(&offered.databases))
         .await
         .map_err(failed)
 }
@@ -137,7 +127,7 @@ pub(super) async fn hash_rows(
     peer: &Peer,
     mut request: HashRowsRequest,
 ) -> Result<HashRowsReply, Status> {
-    request.node = offered_database(host, peer, request.node, &request.database)?;
+    request.node = Some(offered_database(host, peer, request.node.as_ref(), &request.database)?);
     crate::replication::validate::hash::hash_rows(request).await.map_err(failed)
 }
 
@@ -147,7 +137,7 @@ pub(super) fn written_rows(
     peer: &Peer,
     mut request: HashRowsRequest,
 ) -> Result<ReplyStream<HashRowsReply>, Status> {
-    request.node = offered_database(host, peer, request.node, &request.database)?;
+    request.node = Some(offered_database(host, peer, request.node.as_ref(), &request.database)?);
     Ok(Box::pin(crate::replication::validate::located::written_rows(request).map_err(failed)))
 }
 
@@ -157,21 +147,11 @@ pub(super) async fn leadership(
     peer: &Peer,
     mut request: LeadershipRequest,
 ) -> Result<LeadershipReply, Status> {
-    if let Some(offered) = offered(host, peer, request.node.as_ref())? {
-        request.node = Some(offered.node);
-    }
+    request.node = Some(offered(host, peer, request.node.as_ref())?.node);
     crate::switchover::leadership(request).await.map_err(|error| error.into_status(tonic::Code::Internal))
 }
 
 /// Forwards an error. The caller decides whether a retry may help.
 pub(super) fn failed(error: StepError) -> Status {
-    // Agents of released versions look for the SQLSTATE in the text to decide whether to retry.
-    let suffix =
-        if error.sqlstate.is_empty() { String::new() } else { format!(" (SQLSTATE {})", error.sqlstate) };
-    let status = error.into_status(tonic::Code::FailedPrecondition);
-    Status::with_details(
-        status.code(),
-        format!("{}{suffix}", status.message()),
-        status.details().to_vec().into(),
-    )
+    error.into_status(tonic::Code::FailedPrecondition)
 }

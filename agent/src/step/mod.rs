@@ -48,8 +48,7 @@ pub trait Step: Send + Sync {
     async fn undo(&self, cx: &Context) -> Result<()>;
 }
 
-/// Returns the step for an action. `None` if the action is empty, which means that the coordinator is newer
-/// than this agent.
+/// Returns the step for an action. `None` if the action is empty.
 pub fn of(action: Action) -> Option<Box<dyn Step>> {
     Some(match action.kind? {
         Kind::Analyze(params) if params.stage() == pgleap_proto::step::analyze::Stage::Full => {

@@ -188,7 +188,6 @@ fn published_tables_accept_every_statement_of_applications() {
     });
 }
 
-/// As the release before this one left it: a publication without event trigger.
 #[test]
 fn publication_without_event_trigger_is_completed_or_undone() {
     on_servers("identity::publication_without_event_trigger_is_completed_or_undone", async |servers| {

@@ -29,6 +29,8 @@ pub enum Behaviour {
     Plain,
     Blocked,
     Fail,
+    /// The act meets an agent with another protocol number.
+    OtherProtocol,
     Panic,
     /// Act and undo wait for the release.
     Hold,
@@ -132,6 +134,7 @@ impl Step for Fake {
         self.0.held().await;
         match self.0.behaviour() {
             Behaviour::Fail => return Err(failure()),
+            Behaviour::OtherProtocol => return Err(StepError::new(Code::AgentTooOld, "another protocol")),
             Behaviour::Panic => panic!("the fake panics"),
             Behaviour::Program => waiting(cx, "program").run().await.map(drop)?,
             Behaviour::Job => cx.jobs.run("job", &waiting(cx, "job")).await?,

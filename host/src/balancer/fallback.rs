@@ -70,7 +70,7 @@ pub enum Fitness {
 }
 
 impl Fitness {
-    /// The reason phrase. Agents of other versions read it, so it must not change.
+    /// The reason phrase. It passes through HAProxy, where no protocol number is checked, so it must not change.
     pub fn phrase(self) -> &'static str {
         match self {
             Fitness::Primary => "Primary",

@@ -12,35 +12,19 @@ use std::sync::LazyLock;
 
 use pgleap_proto::side::Side;
 use pgleap_proto::traffic::{self as wire, Balancer, RouteReadsReply, ServerState};
-use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use self::fallback::Fallback;
 pub use self::fallback::Fitness;
 use self::haproxy::{Runtime, ServerStatus};
 use self::weights::{Guard, Server, ceiling, weights, whole};
-use crate::state::records::{self, KeptBalancer, Record};
+use crate::state::records::{self, KeptBalancer};
 use crate::task::{Scope, Task, table};
 use pgleap_system::error::{Code, Result, StepError};
 
 /// Every task that changes a balancer's record or weights holds this lock: the monitor, the calls and the
 /// steps. The map has the guard of each balancer, by operation and name.
 static GUARDS: LazyLock<Mutex<HashMap<(String, String), Guard>>> = LazyLock::new(Mutex::default);
-
-/// The write owner that the coordinator last named for a balancer. It names none during a switchover. This is a
-/// separate record because released agents reject unknown fields in [`KeptBalancer`].
-#[derive(Serialize, Deserialize)]
-struct WriteOwner {
-    side: Option<Side>,
-}
-
-impl Record for WriteOwner {
-    const DIRECTORY: &'static str = "write-owners";
-}
-
-fn write_owner(state_dir: &Path, operation: &str, name: &str) -> Result<Option<Side>> {
-    Ok(records::load::<WriteOwner>(state_dir, operation, name)?.and_then(|owner| owner.side))
-}
 
 /// A listed server, as HAProxy reports it.
 struct Listed {
@@ -125,15 +109,9 @@ async fn fall_back(
 }
 
 /// Checks and corrects the weights once.
-async fn tick(
-    state_dir: &Path,
-    operation: &str,
-    record: &KeptBalancer,
-    guard: &mut Guard,
-    in_turn: bool,
-) -> Result<RouteReadsReply> {
+async fn tick(record: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result<RouteReadsReply> {
     let balancer = &record.balancer;
-    let writer = write_owner(state_dir, operation, &balancer.name)?;
+    let writer = record.writer;
     let (mut listed, unlisted) = servers(balancer).await?;
     for one in &listed {
         guard.fallback.observe(&one.status);
@@ -223,13 +201,14 @@ pub async fn stage(state_dir: &Path, operation: &str, balancer: &Balancer, perce
             Runtime(&balancer.socket).require_admin().await?;
             let found: BTreeMap<String, u32> =
                 listed(balancer).await?.into_iter().map(|one| (one.status.name, one.status.weight)).collect();
-            let record = KeptBalancer { balancer: balancer.clone(), percent, found, ending: false };
+            let record =
+                KeptBalancer { balancer: balancer.clone(), percent, found, ending: false, writer: None };
             records::save(state_dir, operation, &balancer.name, &record)?;
             record
         }
     };
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(state_dir, operation, &record, guard, false).await.map(drop)
+    tick(&record, guard, false).await.map(drop)
 }
 
 /// Whether the agent manages this balancer. Fails if HAProxy is unreachable or lacks a listed server.
@@ -284,7 +263,6 @@ pub async fn unstage(
             ));
         }
     }
-    records::remove::<WriteOwner>(state_dir, operation, name)?;
     records::remove::<KeptBalancer>(state_dir, operation, name)?;
     guards.remove(&(operation.to_owned(), name.to_owned()));
     Ok(notes)
@@ -315,15 +293,13 @@ pub async fn route(
     if record.balancer != *balancer {
         return Err(other_definition(balancer));
     }
-    if write_owner(state_dir, operation, &balancer.name)? != writer {
-        records::save(state_dir, operation, &balancer.name, &WriteOwner { side: writer })?;
-    }
-    if record.percent != percent {
+    if record.percent != percent || record.writer != writer {
         record.percent = percent;
+        record.writer = writer;
         records::save(state_dir, operation, &balancer.name, &record)?;
     }
     let guard = guards.entry((operation.to_owned(), balancer.name.clone())).or_default();
-    tick(state_dir, operation, &record, guard, false).await
+    tick(&record, guard, false).await
 }
 
 /// Maintains one balancer until its record is removed or the task is cancelled.
@@ -342,16 +318,14 @@ struct Weights {
 #[async_trait::async_trait]
 impl Task for Weights {
     async fn round(&mut self) -> Result<()> {
-        let Scope { config, operation, name, .. } = &self.scope;
+        let Scope { operation, name, .. } = &self.scope;
         let mut guards = GUARDS.lock().await;
         let Some(record) = self.scope.load::<KeptBalancer>()?.filter(|record| !record.ending) else {
             return Ok(());
         };
         let guard = guards.entry((operation.clone(), name.clone())).or_default();
         // An HAProxy that returns must get its weights at once.
-        let reply = tick(&config.state_dir, operation, &record, guard, true)
-            .await
-            .map_err(|error| error.with_code(Code::ServerDown))?;
+        let reply = tick(&record, guard, true).await.map_err(|error| error.with_code(Code::ServerDown))?;
         let reason = if reply.effective_percent == record.percent { String::new() } else { reply.reason };
         match std::mem::replace(&mut self.reason, reason.clone()) {
             before if before == reason => {}

@@ -42,9 +42,7 @@ use pgleap_proto::node::Node;
 pub use apply::errors as configuration_errors;
 pub use children::{Activity, activity};
 pub use file::{Content, HbaFile};
-pub use node_lock::{
-    exclude_migrations, exclude_switchovers, hold, hold_idle_slot, hold_skip_check, hold_subscriptions,
-};
+pub use node_lock::{hold, hold_idle_slot, hold_skip_check, hold_subscriptions};
 pub use prepared::{Fence, prepare};
 pub use read_only::Databases;
 pub use rewritten::{GuardRecord, resume};
@@ -379,8 +377,7 @@ pub async fn lift(node: &Node, operation: &str) -> Result<Vec<String>> {
     Ok(notes)
 }
 
-/// As [`state`], but first closes the databases if only the file of this operation's fence is in place. Older
-/// agents knew no other lock.
+/// As [`state`], but first closes the databases if only the file of this operation's fence is in place.
 pub async fn with_both_locks(node: &Node, operation: &str) -> Result<State> {
     let found = state(node).await?;
     if found.writable().is_none() || found.operation() != Some(operation) {

@@ -257,7 +257,7 @@ impl Poolers {
             } else {
                 ready.driver.in_use(&ends(&ready.request, End::Target)?).await?
             };
-            Ok(InUseReply { pids, includes_idle: request.include_idle })
+            Ok(InUseReply { pids })
         })
         .await
     }

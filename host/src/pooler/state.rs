@@ -77,9 +77,7 @@ pub struct HeldConfig {
 pub struct ExcludedEntries {
     /// Names of the entries.
     pub aliases: Vec<String>,
-    /// Address of the old primary for which the pooler was staged, `address:port`. Empty in a record of an
-    /// older agent.
-    #[serde(default)]
+    /// Address of the old primary for which the pooler was staged, `address:port`.
     pub old: String,
 }
 
@@ -231,9 +229,9 @@ impl ExcludedEntries {
         ExcludedEntries { aliases: Vec::new(), old: format!("{}:{}", old.address, old.port) }
     }
 
-    /// Whether the pooler was staged for this old primary. A record without an old primary counts as such.
+    /// Whether the pooler was staged for this old primary.
     pub fn is_of(&self, old: &Node) -> bool {
-        self.old.is_empty() || self.old == ExcludedEntries::of(old).old
+        self.old == ExcludedEntries::of(old).old
     }
 
     fn path(state_dir: &Path, operation: &str, pooler: &str) -> PathBuf {

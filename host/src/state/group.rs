@@ -1,5 +1,5 @@
 //! Makes an agent forget its group of coordinators, so that another group can take over. This is what
-//! `pgleap-agent forget-group` does, on a host whose agent is stopped. It changes only the journal.
+//! `pgleap-agent forget-group` does, on a host whose agent is stopped.
 
 use std::fs;
 use std::io;

@@ -5,5 +5,6 @@ pub mod evidence;
 pub mod fencing_tokens;
 pub mod group;
 pub mod journal;
+mod migrate;
 pub mod readers;
 pub mod records;

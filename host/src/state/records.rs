@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pgleap_proto::side::Side;
 use pgleap_proto::step::{KeepTraffic, Validate};
 use pgleap_proto::traffic::Balancer;
 use pgleap_system::error::{Result, StepError, WithContext};
@@ -52,6 +53,8 @@ pub struct KeptBalancer {
     pub found: BTreeMap<String, u32>,
     /// Whether the undo has started. From then on the agent does not maintain the weights.
     pub ending: bool,
+    /// The write owner that the coordinator last named. It names none during a switchover.
+    pub writer: Option<Side>,
 }
 
 impl Record for KeptBalancer {

@@ -92,8 +92,11 @@ pub const SAMPLE: Spec = every("sample", 500, NODES);
 pub const RESUME_JOBS: Spec = Spec { code: HANDOVER, ..outside_pause("resume-jobs", 5_000, NODES) };
 pub const HEARTBEAT: Spec = every("heartbeat", 250, PRIMARIES);
 pub const LOST_SLOTS: Spec = outside_pause("lost-slots", 1_000, &[Publisher]);
-pub const MIGRATION: Spec =
-    Spec { code: Code::MigrationDelayed, is_optional: true, ..outside_pause("migration", 10_000, PRIMARIES) };
+pub const MIGRATION: Spec = Spec {
+    code: Code::MigrationDelayed,
+    is_optional: true,
+    ..outside_pause("migration", 10_000, ALL_PRIMARIES)
+};
 pub const DDL_UPKEEP: Spec = Spec {
     is_long: true,
     needs: &[Capability::Publications],

@@ -27,5 +27,5 @@ fn long_text_is_sent_once_and_keeps_its_code() {
 fn default_code_replaces_only_an_unspecified_one() {
     assert!(server_down().or_code(Code::Internal).is(Code::ServerDown));
     assert!(Diagnostic::unspecified("x").or_code(Code::Internal).is(Code::Internal));
-    assert!(Diagnostic::or_text(None, "x").or_code(Code::Internal).is_legacy());
+    assert!(Diagnostic::or_text(None, "x").or_code(Code::Internal).is(Code::Internal));
 }

@@ -21,10 +21,15 @@ const PERMANENT_STATES: [&str; 7] = ["0A", "22", "23", "42", "54", "XX001", "XX0
 impl StepError {
     /// Whether a process, a connection or a lock has failed, rather than the work itself.
     pub fn is_transient(&self) -> bool {
-        let codes =
-            [Code::CopyInterrupted, Code::PeerAgentUnreachable, Code::ServerDown, Code::StatementInterrupted];
-        codes.into_iter().any(|code| self.is(code))
+        let codes = [Code::CopyInterrupted, Code::ServerDown, Code::StatementInterrupted];
+        self.is_peer_unavailable()
+            || codes.into_iter().any(|code| self.is(code))
             || TRANSIENT_STATES.iter().any(|state| self.sqlstate.starts_with(state))
+    }
+
+    /// Whether another agent is unreachable, or has another protocol number.
+    pub fn is_peer_unavailable(&self) -> bool {
+        self.is(Code::PeerAgentUnreachable) || self.is(Code::AgentTooOld)
     }
 
     /// Whether the same statement would fail again. Some errors, such as a full disk, are neither this nor transient.

@@ -61,7 +61,6 @@ pub(super) fn parse(list: &str) -> Result<Vec<Extension>> {
 
 /// The members in the publisher's list that the scripts do not create in this empty database.
 pub(crate) async fn added_members(node: &Node, database: &str, list: &str) -> Result<Vec<String>> {
-    // An older agent sends none.
     if list.is_empty() {
         return Ok(Vec::new());
     }

@@ -124,7 +124,7 @@ impl<'a> Table<'a> {
             match attempt().await {
                 Err(error)
                     if error.is_transient()
-                        && !error.is(Code::PeerAgentUnreachable)
+                        && !error.is_peer_unavailable()
                         && !error.is(Code::ServerDown) =>
                 {
                     self.loader.source.renew(self.loader.snapshot).await?;

@@ -130,10 +130,7 @@ impl Wave<'_> {
             return Ok(None);
         };
         // The finished ranges are kept unless the table itself is the cause.
-        if error.is(Code::PeerAgentUnreachable)
-            || error.is(Code::ServerDown)
-            || error.sqlstate.starts_with("53")
-        {
+        if error.is_peer_unavailable() || error.is(Code::ServerDown) || error.sqlstate.starts_with("53") {
             return Err(error);
         }
         loader.source.renew(loader.snapshot).await?;
@@ -181,7 +178,7 @@ impl Wave<'_> {
             };
             match renewed.await {
                 Ok(standby) => return Ok(Some((snapshots, Some(standby)))),
-                Err(error) if error.is(Code::PeerAgentUnreachable) && wait.again().await => {}
+                Err(error) if error.is_peer_unavailable() && wait.again().await => {}
                 Err(_) => return Ok(None),
             }
         }

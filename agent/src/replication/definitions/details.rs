@@ -1,5 +1,5 @@
 //! The queries for what `pg_upgrade` preserves beyond the definitions. Every major prints it alike, so it needs no
-//! snapshot. Each object's details are an object of their own kind, which earlier releases neither send nor request.
+//! snapshot. Each object's details are an object of their own kind.
 
 use super::queries::Query;
 

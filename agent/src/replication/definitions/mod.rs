@@ -265,7 +265,6 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
         aspect: part.aspect.clone(),
         text: if secret { String::new() } else { without_secrets(part.text.as_str()) },
         digest: digest([part.text.as_str()]),
-        plain_digest: digest([plain::plain(&part.aspect, &part.text).as_str()]),
         normal_digest: digest([part.normal().as_str()]),
         widthless_digest: digest([plain::widthless(&part.aspect, &part.text).as_str()]),
     };
@@ -285,7 +284,6 @@ fn define(object: Object, mut parts: Vec<Part>, whole: bool) -> Definition {
     Definition {
         object: Some(ObjectName { database, kind, name }),
         digest: of_all(|part| part.text.clone()),
-        plain_digest: of_all(|part| plain::plain(&part.aspect, &part.text)),
         normal_digest: of_all(Part::normal),
         parts: shown,
         ..Definition::default()

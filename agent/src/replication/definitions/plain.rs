@@ -62,7 +62,8 @@ impl Token {
 /// The text without the differences in the table above.
 pub(super) fn normal(aspect: &str, text: &str) -> String {
     if aspect == super::queries::GRANTS {
-        return plain(aspect, text);
+        let privileges = text.split(", ").filter(|privilege| !privilege.starts_with("MAINTAIN"));
+        return privileges.collect::<Vec<_>>().join(", ");
     }
     let mut tokens = tokens(text);
     if text.starts_with("AS\n") || text.starts_with("CREATE RULE") || text.contains("BEGIN ATOMIC") {
@@ -94,17 +95,6 @@ pub(super) fn normal(aspect: &str, text: &str) -> String {
     let redundant = redundant_parentheses(&tokens);
     let kept = tokens.iter().enumerate().filter(|(at, _)| !redundant.contains(at));
     kept.map(|(_, token)| token.text.as_str()).collect::<Vec<_>>().join(" ")
-}
-
-/// The text without qualifiers, quotes around names, blanks and parentheses. Older agents know only this
-/// form, so it must not change.
-pub(super) fn plain(aspect: &str, text: &str) -> String {
-    if aspect == super::queries::GRANTS {
-        let privileges = text.split(", ").filter(|privilege| !privilege.starts_with("MAINTAIN"));
-        return privileges.collect::<Vec<_>>().join(", ");
-    }
-    let tokens = without_qualifiers(&tokens(text), |_| true);
-    tokens.into_iter().filter(|token| !token.is("(") && !token.is(")")).map(|token| token.text).collect()
 }
 
 /// The normal form of an expression without the casts and quotes that PostgreSQL adds around numbers, depending on the
@@ -316,12 +306,6 @@ mod tests {
         ] {
             assert_ne!(normal("", one), normal("", other));
         }
-    }
-
-    #[test]
-    fn the_plain_form_is_that_of_older_agents() {
-        let text = "AS\n SELECT (t.\"a\"\"b\" > 1.5) AND f(x::text, 'it''s (a.b)') FROM public.t;";
-        assert_eq!(plain("", text), "ASSELECTa\"b>1.5ANDfx::text,'it''s (a.b)'FROMt;");
     }
 
     /// The body of a function may be any text.

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use super::Replication;
 use super::workers::Workers;
 use crate::replication::continuity::{self, Publisher};
+use crate::replication::migrate;
 
 /// The time over which the tables' write volumes are measured.
 const WEIGHING_TIME: Duration = Duration::from_secs(3);
@@ -218,6 +219,9 @@ impl Controller {
             (self.replication.node()?, ident(schema_of(&request.subscription)), count.cast_signed());
         let (session, context) =
             (sql::connect(node, &self.slot.database).await?, || "the subscriber refused");
+        if migrate::is_pending(&session, schema_of(&request.subscription)).await? {
+            return Ok(());
+        }
         if let Some(obstacle) = session
             .query_one(&format!("SELECT {schema}.split_obstacle($1)"), &[&total])
             .await

@@ -143,8 +143,7 @@ impl Job {
                 Strategy::Buckets { .. } => Vec::new(),
             },
             row_text: self.row_text,
-            // With an older agent, a table without a key can only be read in one snapshot.
-            timeout_ms: self.pair.pages.map_or(0, |_| self.max_snapshot.as_millis() as u64),
+            timeout_ms: self.max_snapshot.as_millis() as u64,
             ..Default::default()
         }
     }

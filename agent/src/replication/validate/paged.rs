@@ -26,7 +26,7 @@ const SEARCH_TOO_SLOW: Stop = Stop::Unpageable("one scan of it takes longer than
 pub async fn compare(job: &Job, progress: &Progress, parallel: usize) -> Result<u64, Stop> {
     let has_key = matches!(job.pair.strategy, Strategy::Key(_));
     let searchable = job.max_snapshot.as_secs_f64() * SEARCHED_PAGES_PER_SECOND;
-    if has_key && job.pair.pages.unwrap_or_default() as f64 > searchable {
+    if has_key && job.pair.pages as f64 > searchable {
         return Err(SEARCH_TOO_SLOW);
     }
     for _ in 0..MAX_STARTS {

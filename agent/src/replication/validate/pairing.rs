@@ -39,8 +39,8 @@ pub struct Pair {
     pub generated: Vec<String>,
     /// Extension that the table belongs to; empty if there is none.
     pub extension: String,
-    /// About the larger number of pages. `None` if an agent is too old to read pages.
-    pub pages: Option<u64>,
+    /// About the larger number of pages.
+    pub pages: u64,
     /// Whether reading by key follows the order of the pages on the publisher.
     pub is_in_key_order: bool,
 }
@@ -62,7 +62,7 @@ impl Pair {
 
     /// Whether it matters how and where it is read.
     pub fn is_large(&self) -> bool {
-        self.pages.is_some_and(|pages| pages > SMALL_TABLE_PAGES)
+        self.pages > SMALL_TABLE_PAGES
     }
 }
 
@@ -118,7 +118,7 @@ pub fn pair(
             ));
             continue;
         };
-        if !have_the_same_columns(&facts, &counterpart) {
+        if facts.column_names != counterpart.column_names {
             paired.differences.push((name, "its columns differ: it was altered in only one cluster".into()));
             continue;
         }
@@ -150,7 +150,7 @@ pub fn pair(
             estimated_rows: facts.estimated_rows.max(0.0),
             generated: facts.generated,
             extension: facts.extension,
-            pages: facts.pages.zip(counterpart.pages).map(|(one, other)| one.max(other)),
+            pages: facts.pages.max(counterpart.pages),
             is_in_key_order: facts.is_in_key_order,
         });
     }
@@ -185,20 +185,11 @@ pub fn ignore_altered_columns(
     for facts in subscriber {
         let id = (&facts.schema, &facts.table);
         if let (Some(earlier), Some(now)) = (earlier.get(&id), publisher.get(&id))
-            && !have_the_same_columns(earlier, now)
+            && earlier.column_names != now.column_names
         {
-            (facts.columns, facts.column_names) = (now.columns.clone(), now.column_names.clone());
+            facts.column_names.clone_from(&now.column_names);
         }
     }
-}
-
-/// Compares the columns by their unquoted names. An older agent sends only names as its server quotes them.
-/// Majors with different keywords then seem to differ.
-fn have_the_same_columns(one: &TableFacts, other: &TableFacts) -> bool {
-    if one.column_names.is_empty() || other.column_names.is_empty() {
-        return one.columns == other.columns;
-    }
-    one.column_names == other.column_names
 }
 
 /// Ranges need the same order of keys on both clusters, and an index in that order on both. If the operating
@@ -235,7 +226,7 @@ mod tests {
             schema: "public".into(),
             table: name.into(),
             key: key.iter().map(|&k| k.to_owned()).collect(),
-            columns: "c".into(),
+            column_names: "c".into(),
             estimated_rows: -1.0,
             ..Default::default()
         }
@@ -269,21 +260,8 @@ mod tests {
 
     #[test]
     fn altered_columns_differ() {
-        let new = TableFacts { columns: "other".into(), ..table("a", &[]) };
+        let new = TableFacts { column_names: "other".into(), ..table("a", &[]) };
         assert_eq!(pair(&[table("a", &[])], &[new], None).differences.len(), 1);
-    }
-
-    #[test]
-    fn unquoted_names_are_compared_if_both_agents_send_them() {
-        let of = |columns: &str, names: &str| TableFacts {
-            columns: columns.into(),
-            column_names: names.into(),
-            ..table("a", &[])
-        };
-        let differ = |old, new| !pair(&[old], &[new], None).differences.is_empty();
-        assert!(!differ(of("json", "1"), of("\"json\"", "1")), "quoted by one major only");
-        assert!(differ(of("a", "1"), of("a", "2")));
-        assert!(differ(of("a", ""), of("b", "2")) && !differ(of("a", ""), of("a", "2")), "an older agent");
     }
 
     #[test]

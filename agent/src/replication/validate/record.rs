@@ -75,8 +75,8 @@ struct Completed {
     rows: u64,
     differing: u64,
     scope: String,
-    /// Tables that differed and were not found equal since, by database and name. `None`: an older agent wrote
-    /// the record.
+    /// Tables that differed and were not found equal since, by database and name. `None`: only their number
+    /// is known.
     #[serde(default)]
     unresolved: Option<BTreeSet<(String, String)>>,
     /// The database, name and OID of those that the subscriber had.

@@ -239,12 +239,12 @@ impl Comparison {
             None => None,
         };
         let publication = known.as_ref().map_or("", |known| known.publication.as_str());
+        let mut row_text = self.row_text();
         // In this order, the subscriber has no DDL that the publisher's list lacks.
-        let mut subscriber = self.subscriber.tables(database, "", self.row_text()).await?;
-        let mut publisher = self.publisher.tables(database, publication, self.row_text()).await?;
-        // An agent of an earlier release does not report its encoding.
-        if publisher.encoding != subscriber.encoding && !publisher.encoding.is_empty() {
-            let row_text = self.row_text() | super::statement::AS_UTF8;
+        let mut subscriber = self.subscriber.tables(database, "", row_text).await?;
+        let mut publisher = self.publisher.tables(database, publication, row_text).await?;
+        if publisher.encoding != subscriber.encoding {
+            row_text |= super::statement::AS_UTF8;
             subscriber = self.subscriber.tables(database, "", row_text).await?;
             publisher = self.publisher.tables(database, publication, row_text).await?;
         }
@@ -287,7 +287,7 @@ impl Comparison {
         if scope.skips_rows {
             paired.pairs.clear();
         }
-        Ok((Paired { row_text: publisher.row_text.min(subscriber.row_text), ..paired }, publisher.tables))
+        Ok((Paired { row_text: row_text.max(super::statement::ROW_TEXT), ..paired }, publisher.tables))
     }
 
     /// About how many rows of a table are compared.
@@ -381,11 +381,7 @@ impl Comparison {
         drop(running);
         for (name, pair) in without_key {
             let job = job(Pair { strategy: Strategy::Buckets { why: String::new() }, ..pair });
-            let outcome = match job.pair.pages {
-                Some(_) => Box::pin(paged::compare(&job, &self.progress, parallel)).await,
-                None => keyless::compare(&job).await,
-            };
-            match outcome {
+            match Box::pin(paged::compare(&job, &self.progress, parallel)).await {
                 Ok(rows) => self.note(&job, None, rows)?,
                 Err(stop) => drop(failed.insert(name, stop.into_table_error()?)),
             }

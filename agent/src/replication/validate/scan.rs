@@ -109,7 +109,7 @@ impl<'a> Scan<'a> {
     /// Cuts these pages into ranges that have about the rows of a chunk.
     pub fn ranges(&self, mut start: u64, end: u64) -> BoxStream<'a, PageRange> {
         let job = self.job;
-        let density = job.pair.estimated_rows / job.pair.pages.unwrap_or(1).max(1) as f64;
+        let density = job.pair.estimated_rows / job.pair.pages.max(1) as f64;
         let density = if density > 0.0 { density.max(1.0) } else { DEFAULT_ROWS_PER_PAGE };
         let next = move || {
             let pages = ((job.chunk.rows() as f64 / density) as u64).clamp(1, MAX_PAGES);

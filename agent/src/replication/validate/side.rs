@@ -16,7 +16,7 @@ use pgleap_proto::agent::{
     HashRowsReply, HashRowsRequest, SlotPositionsReply, SlotPositionsRequest, TablesReply, TablesRequest,
 };
 use pgleap_proto::node::Node;
-use pgleap_system::error::{Diagnostic, Result, StepError, WithContext};
+use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::peer_client::{self, refused};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -283,23 +283,9 @@ impl Side {
 
 /// Converts the error of another host's agent, so that [`StepError::is_permanent`] can classify it.
 fn peer_error(host: &str, context: &str, status: &Status) -> StepError {
-    /// How agents of releases 66cae84 and d7a66c2, which send only a text, report a permanent error.
-    const RELEASED_PERMANENT: [&str; 8] = [
-        "is not there",
-        "has no publication",
-        "more than one reply holds",
-        "invalid memory alloc",
-        "(SQLSTATE 0A",
-        "(SQLSTATE 22",
-        "(SQLSTATE 42",
-        "(SQLSTATE 54",
-    ];
     let error = refused(host, context, status);
-    let released = Diagnostic::from_status(status).is_none();
     if status.code() == tonic::Code::PermissionDenied {
         error.with_sqlstate(&SqlState::INSUFFICIENT_PRIVILEGE)
-    } else if released && RELEASED_PERMANENT.iter().any(|text| status.message().contains(text)) {
-        error.with_sqlstate(&SqlState::FEATURE_NOT_SUPPORTED)
     } else {
         error
     }
@@ -320,7 +306,5 @@ mod tests {
         assert!(retried(with(SqlState::LOCK_NOT_AVAILABLE)));
         assert!(!retried(Status::permission_denied("")));
         assert!(retried(Status::unavailable("transport error")));
-        assert!(!retried(Status::failed_precondition("no such function (SQLSTATE 42883)")));
-        assert!(retried(Status::failed_precondition("lock timeout (SQLSTATE 55P03)")));
     }
 }

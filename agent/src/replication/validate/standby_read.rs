@@ -51,7 +51,7 @@ pub async fn wait_for_replay(session: &Session, read: &StandbyRead) -> Result<()
 
 /// The caller names the schema, and a superuser calls its functions.
 async fn check_schema(session: &Session, read: &StandbyRead) -> Result<()> {
-    // Without this function, which older versions lack, an interrupted validation would leave roles behind.
+    // Without this function, an interrupted validation would leave roles behind.
     let cleanup = format!("{}.drop_reader_roles", ident(&read.schema));
     let cleanup = session.execute("SELECT WHERE to_regproc($1) IS NOT NULL", &[&cleanup]).await;
     if cleanup.with_context(|| "could not look up a function")? > 0

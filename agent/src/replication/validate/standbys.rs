@@ -77,10 +77,7 @@ impl Standbys {
             let error = match timeout(Duration::from_millis(request.timeout_ms) + READ_MARGIN, outcome).await
             {
                 Ok(Ok(read)) if read.1.storage.is_some() => return Some(read),
-                // An older agent would not have waited for the replay.
-                Ok(Ok(_)) => {
-                    StepError::unspecified("the read took too long, or the agent is of an earlier release")
-                }
+                Ok(Ok(_)) => StepError::unspecified("the read took too long"),
                 Ok(Err(error)) => error,
                 Err(_) => StepError::unspecified("the node does not respond"),
             };

@@ -30,12 +30,12 @@ const SEEDS: [i64; 2] = [0, 5_577_006_791_947_779_410];
 /// exceed the server's limit of 1 GB for one text.
 const MAX_INLINE_BYTES: u32 = 1 << 20;
 
-/// The latest way to write a row as text, see `HashRowsRequest.row_text`.
+/// The `HashRowsRequest.row_text` if none of the flags below applies. The record of a comparison stores it.
 pub const ROW_TEXT: u32 = 1;
 
-/// As [`ROW_TEXT`], with floating-point numbers in binary, if one of the servers prints them with fixed precision.
+/// Floating-point numbers are written in binary, if one of the servers prints them with fixed precision.
 pub const BINARY_FLOATS: u32 = 2;
-/// Added to either of these if the servers have different encodings: all text is hashed in UTF-8.
+/// Added if the servers have different encodings: all text is hashed in UTF-8.
 pub const AS_UTF8: u32 = 4;
 /// Added if one of the servers has no other hash function than `md5`.
 pub const MD5: u32 = 8;
@@ -119,7 +119,7 @@ impl Column {
                 let [one, two] = [0, 1].map(|which| format!("{}::text", hash(&text, which, row_text)));
                 let (long, short) = match self.type_oid {
                     // The cast to text would cut the trailing blanks off, which takes longer than all the rest.
-                    oid::BPCHAR if row_text > 0 => (format!("({one} || {two})::bpchar"), column.clone()),
+                    oid::BPCHAR => (format!("({one} || {two})::bpchar"), column.clone()),
                     _ => (format!("{one} || {two}"), format!("{column}::text")),
                 };
                 format!(
@@ -470,13 +470,6 @@ mod tests {
             "{sql}"
         );
         assert!(!sql.contains("ROW("), "{sql}");
-    }
-
-    #[test]
-    fn row_text_of_older_agents_is_supported() {
-        let part = column("c", 1042, "character(3)");
-        assert!(part.hashed(0).ends_with("ELSE t.\"c\"::text END"));
-        assert!(part.hashed(1).ends_with("ELSE t.\"c\" END"));
     }
 
     #[test]

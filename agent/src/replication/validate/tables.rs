@@ -57,8 +57,6 @@ SELECT n.nspname::text, c.relname::text, k.key,
       ELSE @collprovider(co)::text || ' ' || co.collname || ' '
         || coalesce(@collation_actual_version(co.oid), '') END, ', ')
     FROM pg_catalog.unnest(k.collations) AS x(oid) JOIN pg_catalog.pg_collation co ON co.oid = x.oid),
-  (SELECT pg_catalog.md5(string_agg(pg_catalog.quote_ident(a.attname), ',' ORDER BY a.attname::text COLLATE "C"))
-    FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped),
   (SELECT array_agg(a.attname::text ORDER BY a.attnum) FROM pg_catalog.pg_attribute a
     WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND @attgenerated(a) <> ''),
   c.reltuples::float8,
@@ -183,7 +181,7 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             key.clear();
         }
         let bounds: Vec<Option<String>> =
-            row.try_get::<_, Option<_>>(7).with_context(context)?.unwrap_or_default();
+            row.try_get::<_, Option<_>>(6).with_context(context)?.unwrap_or_default();
         tables.push(TableFacts {
             schema,
             table: row.try_get(1).with_context(context)?,
@@ -192,26 +190,19 @@ pub async fn tables(request: TablesRequest) -> Result<TablesReply> {
             } else {
                 key_order
             },
-            columns: row.try_get::<_, Option<_>>(4).with_context(context)?.unwrap_or_default(),
-            generated: row.try_get::<_, Option<_>>(5).with_context(context)?.unwrap_or_default(),
-            estimated_rows: row.try_get(6).with_context(context)?,
+            generated: row.try_get::<_, Option<_>>(4).with_context(context)?.unwrap_or_default(),
+            estimated_rows: row.try_get(5).with_context(context)?,
             splits: if key.is_empty() { Vec::new() } else { thin(bounds.into_iter().flatten().collect()) },
-            extension: row.try_get::<_, Option<_>>(8).with_context(context)?.unwrap_or_default(),
-            column_names: row.try_get::<_, Option<_>>(9).with_context(context)?.unwrap_or_default(),
-            partition_of: row.try_get::<_, Option<_>>(10).with_context(context)?.unwrap_or_default(),
-            pages: Some(row.try_get::<_, i64>(11).with_context(context)?.unsigned_abs()),
-            is_in_key_order: row.try_get::<_, Option<_>>(12).with_context(context)?.unwrap_or_default(),
+            extension: row.try_get::<_, Option<_>>(7).with_context(context)?.unwrap_or_default(),
+            column_names: row.try_get::<_, Option<_>>(8).with_context(context)?.unwrap_or_default(),
+            partition_of: row.try_get::<_, Option<_>>(9).with_context(context)?.unwrap_or_default(),
+            pages: row.try_get::<_, i64>(10).with_context(context)?.unsigned_abs(),
+            is_in_key_order: row.try_get::<_, Option<_>>(11).with_context(context)?.unwrap_or_default(),
             key,
         });
     }
     lease.release();
-    Ok(TablesReply {
-        calibration,
-        tables,
-        encoding,
-        row_text: statement::ROW_TEXT
-            .max(request.row_text & (statement::BINARY_FLOATS | statement::AS_UTF8 | statement::MD5)),
-    })
+    Ok(TablesReply { calibration, tables, encoding })
 }
 
 /// Takes at most [`MAX_SPLITS`] of the bounds, evenly. Omits the first and the last one, which cut off

@@ -89,7 +89,7 @@ impl SlotState {
 /// The limits of a node. Amounts above half of a remote node's budget are meant for the other cluster's disks, so the
 /// default shares replace them.
 pub fn for_node(mut guard: WalGuard, node: &Node) -> WalGuard {
-    // Records of local nodes stay as earlier releases have written them.
+    // A local node's disk is measured, so it has no budget.
     if !node.is_remote() {
         return WalGuard { budget_bytes: 0, ..guard };
     }

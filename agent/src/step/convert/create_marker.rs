@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::ddl::{self, Access, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
-use pgleap_postgres::ddl::{Installed, installed};
+use pgleap_postgres::ddl::has_functions;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_postgres::{identities, truncates};
 use pgleap_proto::agent::definitions_request::State;
@@ -21,7 +21,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::publish::listing;
 use crate::replication::definitions;
-use crate::replication::globals::{self, Mode};
+use crate::replication::globals;
 use crate::step::{Probe, Step};
 
 /// Longest wait for transactions that were running DDL when the event triggers were created.
@@ -89,7 +89,7 @@ impl CreateMarkerStep {
         Ok(SchemaState::Ours { marker: rows == 2, ddl })
     }
 
-    /// The DDL policy. `None` if the operation was started by a release without DDL replication.
+    /// The DDL policy. `None` if the operation does not replicate DDL.
     fn policy(&self) -> Option<Policy> {
         match self.0.ddl() {
             DdlPolicy::Unspecified => None,
@@ -113,7 +113,7 @@ impl CreateMarkerStep {
             SELECT FROM pg_publication_rel \
             WHERE prpubid = p.oid AND prrelid = to_regclass(quote_ident($1) || '.marker')))";
         Ok(!self.0.inherited
-            && installed(session, &self.0.tag).await? == Installed::Current
+            && has_functions(session, &self.0.tag).await?
             && session
                 .execute(sql, &[&self.0.tag])
                 .await
@@ -130,7 +130,7 @@ impl CreateMarkerStep {
             SchemaState::Missing | SchemaState::Foreign => return Ok(()),
             SchemaState::Ours { ddl: false, .. } => {}
             SchemaState::Ours { ddl: true, .. } => {
-                if installed(&session, &self.0.tag).await? == Installed::Current {
+                if has_functions(&session, &self.0.tag).await? {
                     truncates::unwatch(&session, &self.0.tag).await?;
                     session.batch_execute(&ddl::clean_up(&self.0.tag)).await.with_context(context)?;
                 }
@@ -233,7 +233,7 @@ impl Step for CreateMarkerStep {
         let (state_dir, node) = (&cx.config.state_dir, self.node()?);
         if self.0.inherited {
             if let Some(home) = globals::home(self.0.databases.iter().map(String::as_str))
-                && Mode::of(&self.connect(home).await?, &self.0.tag).await? == Mode::Agents
+                && globals::are_replicated(&self.connect(home).await?, &self.0.tag).await?
             {
                 globals::record_copied_state(state_dir, &cx.operation, node).await?;
             }

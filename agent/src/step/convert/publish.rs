@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements;
 use pgleap_host::state::readers;
-use pgleap_postgres::ddl::{self, Installed};
+use pgleap_postgres::ddl;
 use pgleap_postgres::pglogical;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::{identities, truncates};
@@ -216,7 +216,7 @@ impl Step for PublishStep {
                 continue;
             }
             let create = statements::create_publication(session.version(), &self.0.publication);
-            if ddl::installed(&session, schema).await? != Installed::Current {
+            if !ddl::has_functions(&session, schema).await? {
                 session.batch_execute(&create).await.with_context(context)?;
                 continue;
             }

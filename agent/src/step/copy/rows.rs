@@ -24,7 +24,7 @@ use crate::replication::copy::source::Source;
 use crate::replication::copy::target::Target;
 use crate::replication::copy::wave::Wave;
 use crate::replication::link::Link;
-use crate::replication::migration;
+use crate::replication::migrate;
 use crate::replication::resync::influx::{self, Influx};
 use crate::replication::view::View;
 use crate::step::replicate::catch_up::CatchUpStep;
@@ -101,7 +101,7 @@ impl Request<'_> {
         self.start().await?;
         // No slot may retain WAL while its database waits.
         for slot in &slots {
-            migration::run(node, &slot.database, tag, required(&self.primary.node, "node")?.major).await?;
+            migrate::run(node, &slot.database, tag, required(&self.primary.node, "node")?.major).await?;
             permit::grant(node, &slot.slot, required(&self.params.publisher, "publisher")?)?;
             Target::new(node, &slot.database, tag).resume().await?;
         }

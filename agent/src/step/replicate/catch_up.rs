@@ -20,7 +20,7 @@ use pgleap_system::peer_client;
 use pgleap_system::wait::Wait;
 use tonic::transport::Channel;
 
-use crate::replication::migration;
+use crate::replication::migrate;
 use crate::replication::resync::Resync;
 use crate::replication::validate::request::Compare;
 use crate::step::{Probe, Step};
@@ -295,7 +295,7 @@ impl Step for CatchUpStep {
     async fn act(&self, cx: &Context) -> Result<()> {
         for slot in &self.0.slots {
             let old_major = self.publisher_node()?.major;
-            migration::run(self.node()?, &slot.database, &self.0.subscription, old_major).await?;
+            migrate::run(self.node()?, &slot.database, &self.0.subscription, old_major).await?;
         }
         records::save(
             &cx.config.state_dir,

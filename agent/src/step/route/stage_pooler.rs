@@ -2,7 +2,7 @@
 //! Clients notice nothing.
 //!
 //! After a failover the step runs again, and points entries that name a former primary to the present one. If
-//! the request names none, as with agents of earlier releases, it waits until the operator has done that.
+//! the request names none, it waits until the operator has done that.
 //!
 //! The undo points the pooler to the primary of the cluster that stays (the old one in a cancel). It restores
 //! the saved bytes if only pgleap has changed the files, and then removes the copy. If the pooler does not

@@ -1,7 +1,7 @@
 //! Analyze: gathers planner statistics of the new cluster by `vacuumdb`, before any change is applied.
 //!
 //! Production retains its WAL meanwhile, so only minimal statistics are gathered, and only where there are none.
-//! [`crate::step::replicate::analyze`] gathers the rest. Plans of 0.3 and earlier lack that step and do all the work here.
+//! [`crate::step::replicate::analyze`] gathers the rest. In a plan without that step, this one does all the work.
 
 use async_trait::async_trait;
 use pgleap_common::pg_version::{Feature, PgVersion};

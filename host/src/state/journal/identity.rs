@@ -9,9 +9,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pgleap_proto::agent::AgentIdentity;
-use redb::{
-    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction,
-};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::{FORMAT, Journal, JournalError, META, OPERATIONS, storage};
 
@@ -23,8 +21,6 @@ const MAX_STARTS: usize = 1000;
 const JOURNAL: &str = "journal_id";
 const GENERATION: &str = "generation";
 const GROUP: &str = "group";
-/// Whether the coordinators specify which agent may read what: "yes" or "no".
-const OFFERS: &str = "offers";
 
 /// A copy in memory. It always equals what is on disk.
 #[derive(Debug, Default)]
@@ -32,7 +28,6 @@ pub(super) struct Cache {
     journal: String,
     history: History,
     group: Option<String>,
-    offers: bool,
 }
 
 /// The incarnations, oldest first, and the current generation.
@@ -138,22 +133,6 @@ impl Journal {
         Ok(known)
     }
 
-    /// Whether other agents may read only what was offered to them.
-    pub fn expects_offers(&self) -> bool {
-        self.cache().offers
-    }
-
-    /// Sets whether other agents may read only what was offered to them. While older coordinators lead, they
-    /// may read everything.
-    pub fn expect_offers(&self, offers: bool) -> Result<(), JournalError> {
-        self.advance(|transaction, _| {
-            transaction.open_table(META)?.insert(OFFERS, if offers { "yes" } else { "no" })?;
-            Ok(())
-        })?;
-        self.cache().offers = offers;
-        Ok(())
-    }
-
     /// Makes one durable write, and returns its generation.
     pub(super) fn advance(
         &self,
@@ -199,11 +178,6 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::
             }
             known.push(old.unwrap_or(new));
         }
-        // If the journal has operations from before there were offers, its coordinators may be as old. Their next
-        // `Hello` states whether they make offers.
-        if meta.get(OFFERS)?.is_none() && transaction.open_table(OPERATIONS)?.is_empty()? {
-            meta.insert(OFFERS, "yes")?;
-        }
         transaction.open_table(STARTS)?;
     }
     let generation = read_generation(&transaction)?;
@@ -212,8 +186,6 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::
     let journal = known.pop().unwrap_or_default();
 
     let transaction = database.begin_read()?;
-    let offers =
-        transaction.open_table(META)?.get_owned(OFFERS)?.is_some_and(|offers| offers.value() == "yes");
     let group = transaction.open_table(META)?.get_owned(GROUP)?.map(|group| group.value().to_owned());
     let mut starts = Vec::new();
     for start in transaction.open_table(STARTS)?.iter()? {
@@ -221,7 +193,7 @@ pub(super) fn open(database: &Database) -> Result<(Mutex<Cache>, String), redb::
         starts.push((began.value(), incarnation.value().to_owned()));
     }
     let history = History { starts, generation };
-    Ok((Mutex::new(Cache { journal, history, group, offers }), format))
+    Ok((Mutex::new(Cache { journal, history, group }), format))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use pgleap_system::error::{Code, Diagnostic};
 use redb::backends::FileBackend;
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
 
+use super::migrate;
 use identity::Cache;
 
 pub use identity::OtherGroup;
@@ -29,16 +30,16 @@ pub use record::{Accepted, Refused, Start, State, StepRecord, is_undo};
 /// Name of the journal in the state directory.
 pub const FILE_NAME: &str = "journal.redb";
 
-/// "journal_id", "format", "generation", "group" and "offers".
-const META: TableDefinition<'_, &str, &str> = TableDefinition::new("meta");
+/// "journal_id", "format", "generation" and "group".
+pub(super) const META: TableDefinition<'_, &str, &str> = TableDefinition::new("meta");
 /// Operation -> highest term.
 const OPERATIONS: TableDefinition<'_, &str, u64> = TableDefinition::new("operations");
 /// (operation, step) -> [`StepRecord`] as JSON.
 const STEPS: TableDefinition<'_, (&str, &str), &[u8]> = TableDefinition::new("steps");
 /// Key in [`OPERATIONS`] for all forgotten operations.
 const FORGOTTEN: &str = "";
-/// Format of the tables above. A file with another format is refused.
-const FORMAT: &str = "2";
+/// Format of the state directory, including the tables above. One that [`migrate`] cannot convert is refused.
+pub(super) const FORMAT: &str = "3";
 
 /// The journal cannot be used, or it refuses a start.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +79,7 @@ impl JournalError {
             }
             JournalError::Format { path, format } => {
                 let message = format!("journal \"{}\" has unsupported format {format}", path.display());
-                Diagnostic::new(Code::AgentTooOld, message)
+                Diagnostic::new(Code::JournalFailure, message)
                     .with_detail(format!("This pgleap-agent supports format {FORMAT}."))
                     .with_hint("Start the version that wrote the journal.")
             }
@@ -104,7 +105,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens `journal.redb` in the state directory, or creates it.
+    /// Opens `journal.redb` in the state directory, or creates it. Then migrates the directory, which the journal's
+    /// lock protects.
     pub fn open(state_dir: &Path) -> Result<Journal, JournalError> {
         let path = state_dir.join(FILE_NAME);
         let storage = |e: &dyn std::error::Error| storage(&path, e);
@@ -117,6 +119,7 @@ impl Journal {
             DatabaseError::DatabaseAlreadyOpen => JournalError::InUse(path.clone()),
             e => storage(&e),
         })?;
+        migrate::journal(&database).map_err(|e| storage(&e))?;
         let (cache, format) = open_tables(&database).map_err(|e| storage(&e))?;
         // redb syncs the file, but not its name. If the journal disappeared after a power failure, the agent
         // would forget its fencing tokens.
@@ -124,6 +127,7 @@ impl Journal {
         if format != FORMAT {
             return Err(JournalError::Format { path, format });
         }
+        migrate::records(state_dir);
         Ok(Journal { path, database, cache, binding: Mutex::default() })
     }
 

@@ -13,7 +13,7 @@ pub enum State {
     Done,
     /// The act, or the undo, failed.
     Failed,
-    /// The probe found the step blocked, and nothing was changed.
+    /// The step is blocked, and the coordinator will repeat it.
     Blocked,
     /// The work is undone.
     Undone,

@@ -78,18 +78,6 @@ fn failure_is_stored_with_its_diagnostic_and_blocked_step_runs_again() {
 }
 
 #[test]
-fn failure_recorded_by_earlier_release_keeps_its_text() {
-    let stored = r#"{"term":1,"attempt":1,"undo":false,"state":"failed",
-        "outcome":{"outcome":{"Failed":{"message":"disk full","evidence":[]}}}}"#;
-    let record: StepRecord = serde_json::from_str(stored).unwrap();
-    let Some(finished::Outcome::Failed(failed)) = record.outcome.unwrap().outcome else {
-        panic!("not failed")
-    };
-    assert!(failed.diagnostic().is_legacy());
-    assert_eq!(failed.diagnostic().message, "disk full");
-}
-
-#[test]
 fn attempt_cannot_be_both_do_and_undo() {
     let directory = tempfile::tempdir().unwrap();
     let journal = Journal::open(directory.path()).unwrap();
@@ -156,28 +144,6 @@ proptest! {
             }
         }
     }
-}
-
-/// If an agent was updated in the middle of an operation, it expects no offers until its coordinators announce
-/// them.
-#[test]
-fn only_journal_with_earlier_operations_initially_expects_no_offers() {
-    let directory = tempfile::tempdir().unwrap();
-    let journal = Journal::open(directory.path()).unwrap();
-    assert!(journal.expects_offers());
-    journal.accept(start("s", 1, 1, false)).unwrap();
-    drop(journal);
-    let journal = Journal::open(directory.path()).unwrap();
-    assert!(journal.expects_offers(), "a restart must not let every agent read");
-    let transaction = journal.database.begin_write().unwrap();
-    transaction.open_table(META).unwrap().remove("offers").unwrap();
-    transaction.commit().unwrap();
-    drop(journal);
-    let journal = Journal::open(directory.path()).unwrap();
-    assert!(!journal.expects_offers());
-    journal.expect_offers(true).unwrap();
-    drop(journal);
-    assert!(Journal::open(directory.path()).unwrap().expects_offers());
 }
 
 #[test]

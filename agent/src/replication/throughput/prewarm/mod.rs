@@ -17,7 +17,7 @@ use tokio_postgres::Row;
 pub use statistics::analyze;
 
 use crate::replication::globals;
-use pgleap_postgres::ddl::{self, Installed};
+use crate::replication::migrate;
 use pgleap_postgres::lease::lease;
 use pgleap_postgres::sql::{self, Session, ident, literal};
 use pgleap_system::error::{Result, StepError, WithContext};
@@ -64,8 +64,7 @@ async fn install(session: &Session, schema: &str, (signature, definition): (&str
     while session.execute("SELECT WHERE to_regprocedure($1) IS NULL", &[&name]).await.with_context(context)?
         > 0
     {
-        if !sql::in_recovery(session).await? && ddl::installed(session, schema).await? != Installed::Previous
-        {
+        if !sql::in_recovery(session).await? && !migrate::is_pending(session, schema).await? {
             let create = format!(
                 "SELECT set_config('pgleap.local', 'internal', true), set_config('session_replication_role', \
                    'replica', true); \

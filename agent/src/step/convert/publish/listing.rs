@@ -3,7 +3,7 @@
 
 use pgleap_common::statements::schema_of;
 use pgleap_postgres::batches::{BATCH, in_batches, names};
-use pgleap_postgres::ddl::{Installed, installed};
+use pgleap_postgres::ddl::has_functions;
 use pgleap_postgres::sql::{Session, ident, literal};
 use pgleap_system::error::{Result, WithContext};
 
@@ -20,7 +20,7 @@ fn unlisted(publication: &str) -> String {
 /// Whether [`fill`] has work to do. Never on a local node.
 pub async fn is_incomplete(session: &Session, publication: &str) -> Result<bool> {
     Ok(session.is_remote()
-        && installed(session, schema_of(publication)).await? == Installed::Current
+        && has_functions(session, schema_of(publication)).await?
         && !names(session, &unlisted(publication)).await?.is_empty())
 }
 
@@ -41,7 +41,7 @@ pub async fn remove(session: &Session, publication: &str) -> Result<()> {
     change(session, publication, "DROP", &surplus).await?;
     let schema = schema_of(publication);
     let mut sql = format!("DROP PUBLICATION IF EXISTS {}", ident(publication));
-    if installed(session, schema).await? == Installed::Current {
+    if has_functions(session, schema).await? {
         // Waits for transactions that have added a table.
         sql = format!("LOCK TABLE {}.by_hand IN EXCLUSIVE MODE; {sql}", ident(schema));
     }

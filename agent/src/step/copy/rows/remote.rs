@@ -22,7 +22,7 @@ use crate::replication::copy::source::Source;
 use crate::replication::copy::target::Target;
 use crate::replication::copy::wave::Wave;
 use crate::replication::link::Link;
-use crate::replication::migration;
+use crate::replication::migrate;
 use crate::replication::resync::Resync;
 use crate::replication::resync::influx::{self, Influx};
 use crate::replication::view::View;
@@ -78,7 +78,7 @@ pub(super) async fn copy_all(request: &Request<'_>) -> Result<()> {
     let (mut amounts, mut total) = (Vec::new(), 0);
     // No slot may retain WAL while its database waits.
     for slot in &slots {
-        migration::run(node, &slot.database, tag, required(&request.primary.node, "node")?.major).await?;
+        migrate::run(node, &slot.database, tag, required(&request.primary.node, "node")?.major).await?;
         let database = Database::new(request, slot)?;
         Box::pin(database.start()).await?;
         amounts.push(left(&database.target).await?);

@@ -219,10 +219,9 @@ impl CloneNodeStep {
                 format!("the clone of node {} has no postgresql.conf", node.name),
             )
             .with_detail(
-                "The upstream server keeps the file outside its data directory, and its agent did \
-                     not add a copy, as agents of this release do.",
+                "The upstream server keeps the file outside its data directory, and the clone has no copy.",
             )
-            .with_hint("Cancel the operation, update that agent, and start a new operation."));
+            .with_hint("Cancel the operation, and start a new one."));
         }
         if wanted {
             config_file::write(cx, node, data_dir)?;
