@@ -13,8 +13,8 @@ use super::Outcome;
 use super::output::{Out, Tone};
 use super::status::label;
 
-/// Terms that earlier releases print, and the terms that the catalogue uses for them.
-const FORMER_TERMS: [(&str, &str); 5] = [
+/// Words that users may search for, and the terms that the catalogue uses for them.
+const SYNONYMS: [(&str, &str); 5] = [
     ("gate", "ready for switchover"),
     ("way back", "reverse replication"),
     ("strays", "subscriber"),
@@ -24,8 +24,8 @@ const FORMER_TERMS: [(&str, &str); 5] = [
 
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// A code such as PGL-2302, the name of a step or check, a message, or words to search for. If omitted,
-    /// all codes are listed
+    /// A code such as PGL-2302, the name of a step or check, a message with a code, or words to search for.
+    /// If omitted, all codes are listed
     code: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ fn entries_where(matches: impl Fn(&Table, &Entry) -> bool) -> Entries {
     codes::entries().filter(|(table, entry)| matches(table, entry)).collect()
 }
 
-/// The entries for the codes in a text, for a step or check, or for a message of an earlier release.
+/// The entries for the codes in a text, or for a step or check.
 fn lookup(query: &str) -> Entries {
     let (name, upper) = (query.split('/').next().unwrap_or(query).to_owned(), query.to_uppercase());
     let words: Vec<&str> = upper.split(|c: char| !c.is_alphanumeric() && c != '-').collect();
@@ -85,9 +85,7 @@ fn lookup(query: &str) -> Entries {
     if steps().any(|step| step == name) {
         return entries_where(|table, _| table.serves_every_step());
     }
-    let message = query.replace('`', "");
-    let best = codes::entries().filter_map(|(_, entry)| entry.match_length(&message)).max();
-    entries_where(|_, entry| best.is_some() && entry.match_length(&message) == best)
+    Vec::new()
 }
 
 /// The entries whose explanation has, for each word of the query, a word that starts with it.
@@ -96,11 +94,11 @@ fn search(out: &Out, query: &str) -> Entries {
         let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
         words.map(str::to_lowercase).collect()
     };
-    let former = FORMER_TERMS.iter().find(|(former, _)| former.eq_ignore_ascii_case(query));
-    if let Some((former, term)) = former {
-        out.notice(&format!("\"{former}\" is a term of earlier releases; searching for \"{term}\""));
+    let term = SYNONYMS.iter().find(|(word, _)| word.eq_ignore_ascii_case(query)).map(|(_, term)| *term);
+    if let Some(term) = term {
+        out.notice(&format!("searching for \"{term}\", the manual's term for \"{query}\""));
     }
-    let wanted = words(former.map_or(query, |(_, term)| term));
+    let wanted = words(term.unwrap_or(query));
     entries_where(|table, entry| {
         let checks: Vec<&str> = checks(entry, "").iter().map(|(_, verifies, _)| *verifies).collect();
         let text = words(&format!("{} {} {}", table.section, entry.why, checks.join(" ")));
@@ -127,7 +125,8 @@ fn to_json(table: &Table, entry: &Entry, query: &str) -> Value {
     json!({
         "code": entry.code,
         "why": entry.why,
-        "texts": entry.texts().collect::<Vec<_>>(),
+        // Always empty. Scripts may expect the key.
+        "texts": [],
         "checks": checks.collect::<Vec<_>>(),
         "clients": entry.clients,
         "look": table.inspect,
@@ -190,14 +189,12 @@ mod tests {
     fn finds_a_code_in_any_spelling_and_in_a_pasted_message() {
         let text = explain("PGL-2001").unwrap();
         assert!(text.starts_with("PGL-2001") && text.contains("(runbook.md#agents)"), "{text}");
-        assert!(!text.contains('…'), "patterns of earlier releases are printed: {text}");
         for query in [
             "2001",
             "pgl-2001",
             "it waits  [PGL-2001]",
             "error: x\ncode: PGL-2001; see \"pgleap explain PGL-2001\"",
             r#"{"error":{"code":"PGL-2001"}}"#,
-            "agent of host a at b does not answer since noon",
         ] {
             assert_eq!(explain(query).unwrap(), text, "{query}");
         }
@@ -225,7 +222,7 @@ mod tests {
     fn searches_the_explanations() {
         assert!(explain("gate").unwrap().contains("PGL-4005"));
         assert!(explain("Replication SLOT").unwrap().contains("PGL-2002"));
-        assert!(FORMER_TERMS.iter().all(|(term, _)| explain(term).is_ok()));
+        assert!(SYNONYMS.iter().all(|(term, _)| explain(term).is_ok()));
         assert!(explain("slot xyzzy").is_err());
     }
 }

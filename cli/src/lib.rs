@@ -112,18 +112,13 @@ impl From<Diagnostic> for Failure {
 
 impl From<tonic::Status> for Failure {
     fn from(status: tonic::Status) -> Self {
-        let error =
-            Diagnostic::from_status(&status).unwrap_or_else(|| Diagnostic::or_text(None, status.message()));
+        let raised = Diagnostic::from_status(&status);
+        let of_transport = || Diagnostic::unspecified(status.message());
         if status.code() != tonic::Code::Unavailable {
-            return Failure::Refused(error);
+            return Failure::Refused(raised.unwrap_or_else(of_transport));
         }
-        let error = if error.is_legacy() {
-            // From the transport, or from a coordinator of an earlier release.
-            let code = codes::specific(Occasion::Command(""), &error).unwrap_or(Code::NoCoordinator);
-            error.context("the coordinator is unavailable").with_code(code)
-        } else {
-            error.or_code(Code::NoCoordinator)
-        };
+        let error = raised.unwrap_or_else(|| of_transport().context("the coordinator is unavailable"));
+        let error = error.or_code(Code::NoCoordinator);
         let hint = if error.hint.is_empty() { "Run the command again." } else { "" };
         Failure::Unreachable(error.with_detail("Operations continue without this terminal.").with_hint(hint))
     }

@@ -82,12 +82,9 @@ async fn call(
     request: DdlRequest,
 ) -> Result<DdlStatement, Failure> {
     let reply = connection.open().await?.ddl(DdlRequest { action: action.into(), ..request }).await?;
-    // An older release takes an unknown action for "show".
-    reply.into_inner().statements.pop().filter(|one| one.is_maintenance).ok_or_else(|| {
+    reply.into_inner().statements.pop().ok_or_else(|| {
         let error =
             Diagnostic::new(Code::MaintenanceFailed, "the subscriber has no record of the maintenance");
-        error
-            .with_hint("Update the coordinators and the agents. After a failover, run the command again.")
-            .into()
+        error.with_hint("After a failover, run the command again.").into()
     })
 }

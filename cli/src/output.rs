@@ -177,7 +177,7 @@ mod tests {
         let error = Diagnostic::new(Code::ServerDown, "m").with_detail("D.").with_hint("H.");
         let expected = "m\ndetail: D.\nhint: H.\ncode: PGL-2101; see \"pgleap explain PGL-2101\"";
         assert_eq!(error_text(&error, "PGL-2101"), expected);
-        assert_eq!(error_text(&Diagnostic::or_text(None, "m; h"), ""), "m; h");
+        assert_eq!(error_text(&Diagnostic::unspecified("m; h"), ""), "m; h");
 
         let mut out = Out::captured(true);
         out.error(&error, "PGL-2101");

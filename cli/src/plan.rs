@@ -53,7 +53,7 @@ impl Plan {
     }
 }
 
-/// What a phase does. Empty for a phase of a later release.
+/// What a phase does. Empty for a phase that only the coordinator knows.
 fn purpose(phase: &str, plan: &PlanReply) -> &'static str {
     let is_snapshot = plan.steps.iter().any(|step| step.id.starts_with("convert.restore"));
     match serde_json::from_value(phase.into()) {

@@ -88,8 +88,6 @@ impl Rehearse {
         out.notice(&format!(
             "started rehearsal {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
         ));
-        // Coordinators of earlier releases start an ordinary operation.
-        let was_rehearsal = watch::status_of(connection, out, &operation).await?.rehearsal;
         let mut report = Report { operation: operation.clone(), ..Report::default() };
         let started = Instant::now();
         let readiness = watch::until_idle(connection, out, &operation, verbose).await;
@@ -121,7 +119,7 @@ impl Rehearse {
         }
         let is_rehearsal = watch::status_of(connection, out, &operation).await?.rehearsal;
         // Leave a failed operation in place for investigation, and one that was made a real upgrade meanwhile.
-        let is_kept = readiness.is_err() || keep || (was_rehearsal && !is_rehearsal);
+        let is_kept = readiness.is_err() || keep || !is_rehearsal;
         let outcome = match readiness {
             Ok(()) if !is_kept => undo(connection, out, &operation, verbose).await,
             Ok(()) if is_rehearsal => convert(connection, &operation).await,

@@ -97,7 +97,7 @@ impl Serve {
             web: self.web.map(|listen| WebConfig { listen, host: self.web_host, tls_dir: self.web_tls_dir }),
             notify_dir: self.notify_dir,
         };
-        serve(config, stop_signal()?).await.map_err(|error| Failure::Refused(error.diagnostic()))
+        serve(config, Box::pin(stop_signal()?)).await.map_err(|error| Failure::Refused(error.diagnostic()))
     }
 }
 

@@ -14,7 +14,7 @@ use super::format;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, members, summary, traffic};
 use pgleap_coordinator::leading::Leading;
-use pgleap_core::codes::{self, Occasion, with_code};
+use pgleap_core::codes::with_code;
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -37,9 +37,7 @@ impl Status {
         }
         let reply = match fetch(&mut connection.open().await?, name.clone(), self.brief).await {
             // Not an error for a person. With --json it remains one, because scripts tell this case by its code.
-            Err(Failure::Refused(error))
-                if codes::specific(Occasion::Command("status"), &error) == Some(Code::NoOperationStarted) =>
-            {
+            Err(Failure::Refused(error)) if error.is(Code::NoOperationStarted) => {
                 let next =
                     out.paint(Tone::Strong, &format!("pgleap check {name}   (then: pgleap start {name})"));
                 let cluster = out.paint(Tone::Strong, &name);
@@ -253,14 +251,9 @@ fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<Strin
             show("problem", Some(Tone::Warn), &text.join("\n"));
         }
     }
-    // Coordinators of earlier releases report blockers only as reminders.
-    let lists_blockers = !operation.blockers.is_empty() || !operation.deferred_checks.is_empty();
-    for reminder in &operation.reminders {
-        if reminder.accept.is_empty() {
-            show("to do", None, &reminder.message);
-        } else if !lists_blockers {
-            show("blocker", Some(Tone::Warn), &reminder.message);
-        }
+    // The other reminders repeat blockers.
+    for reminder in operation.reminders.iter().filter(|reminder| reminder.accept.is_empty()) {
+        show("to do", None, &reminder.message);
     }
 }
 
@@ -341,7 +334,7 @@ mod tests {
             accept: vec![accept.into()],
             items: Vec::new(),
         };
-        let mut operation = OperationStatus {
+        let operation = OperationStatus {
             blockers: vec![
                 blocker(Code::DataNotReplicated, "first", "unlogged-tables"),
                 blocker(Code::DirectClients, "second", "direct-clients"),
@@ -362,8 +355,5 @@ mod tests {
         for words in ["first", "second", "third", "PGL-4001", "--accept direct-clients", "schemas"] {
             assert_eq!(count_in(&operation, words), 1, "{words}");
         }
-        // As a coordinator of an earlier release reports them.
-        (operation.blockers, operation.deferred_checks) = (Vec::new(), Vec::new());
-        assert_eq!(["first", "second", "third"].map(|words| count_in(&operation, words)), [1, 1, 1]);
     }
 }

@@ -277,8 +277,7 @@ pub(super) fn render_result(out: &Out, last: &LastSwitchover) -> String {
     let pause = if last.pause_ms >= 0.0 {
         downtime(last)
     } else {
-        Code::PauseLengthUnknown
-            .annotate("the downtime is unknown because an agent was restarted or runs an earlier release")
+        Code::PauseLengthUnknown.annotate("the downtime is unknown because an agent was restarted")
     };
     let mut text =
         out.paint(Tone::Good, &format!("the {} cluster accepts writes; {pause}; {attempts}", last.to));

@@ -143,7 +143,7 @@ fn aliases_parse_like_the_original_spelling() {
 }
 
 #[test]
-fn status_of_any_release_becomes_a_failure_with_its_code() {
+fn status_becomes_a_failure_with_its_code() {
     let code = |status: tonic::Status| match Failure::from(status) {
         Failure::Refused(error) => (1, shown(Occasion::Command("status"), &error)),
         Failure::Unreachable(error) => (4, shown(Occasion::Command("status"), &error)),
@@ -152,8 +152,6 @@ fn status_of_any_release_becomes_a_failure_with_its_code() {
     let typed = |code, status| Diagnostic::new(code, "any wording").into_status(status);
     assert_eq!(code(typed(Code::NoSuchOperation, tonic::Code::NotFound)), (1, "PGL-8001".into()));
     assert_eq!(code(typed(Code::NoQuorum, tonic::Code::Unavailable)), (4, "PGL-6102".into()));
-    assert_eq!(code(tonic::Status::not_found("there is no operation x")), (1, "PGL-8001".into()));
-    assert_eq!(code(tonic::Status::unavailable("the coordinator is busy")), (4, "PGL-6104".into()));
     assert_eq!(code(tonic::Status::unavailable("transport error")), (4, "PGL-6101".into()));
 }
 
@@ -258,7 +256,6 @@ async fn diff_fails_only_for_unreplicated_schema_changes() {
             aspect: "type".into(),
             text: kind.into(),
             digest: number,
-            plain_digest: number,
             normal_digest: number,
             widthless_digest: number,
         };
@@ -269,7 +266,6 @@ async fn diff_fails_only_for_unreplicated_schema_changes() {
             maintained: Vec::new(),
             object: Some(object),
             digest: number,
-            plain_digest: number,
             normal_digest: number,
             parts: vec![part],
         }]

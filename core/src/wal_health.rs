@@ -97,7 +97,7 @@ pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> String {
             format!("pgleap validate {cluster}   (save any local writes; then: pgleap finish {cluster})")
         }
         Side::Old => {
-            format!("pgleap cancel {cluster}   (then {}, and: pgleap start {cluster})", recovery(released))
+            format!("pgleap cancel {cluster}   (then {}, and start again)", recovery(released))
         }
         Side::New => format!("pgleap finish {cluster}"),
     }

@@ -26,21 +26,14 @@ impl Diagnostic {
         Diagnostic { code: UNSPECIFIED.to_owned(), message: message.into(), ..Diagnostic::default() }
     }
 
-    /// A diagnostic that was received or stored, or else the text that an earlier release provided instead.
+    /// The diagnostic that accompanies a text, or else that text without a code.
     pub fn or_text(diagnostic: Option<&Diagnostic>, text: &str) -> Diagnostic {
-        diagnostic
-            .cloned()
-            .unwrap_or_else(|| Diagnostic { message: text.to_owned(), ..Diagnostic::default() })
-    }
-
-    /// Whether this is only the text of an earlier release.
-    pub fn is_legacy(&self) -> bool {
-        self.code.is_empty()
+        diagnostic.cloned().unwrap_or_else(|| Diagnostic::unspecified(text))
     }
 
     /// Whether it was raised without a code of its own.
     pub fn is_unspecified(&self) -> bool {
-        self.code == UNSPECIFIED
+        self.code == UNSPECIFIED || self.code.is_empty()
     }
 
     /// The code with which it was raised, if it has one that this version knows.
@@ -59,7 +52,7 @@ impl Diagnostic {
         Diagnostic { code: code.to_string(), ..self }
     }
 
-    /// Sets the code unless it has one already. The text of an earlier release stays without a code.
+    /// Sets the code unless it has one already.
     #[must_use]
     pub fn or_code(self, code: Code) -> Diagnostic {
         if self.is_unspecified() { self.with_code(code) } else { self }
@@ -94,8 +87,7 @@ impl Diagnostic {
         Status::with_details(code, text, fields.encode_to_vec().into())
     }
 
-    /// The fields of a status from [`Diagnostic::into_status`]. `None`: the status comes from the transport or
-    /// from an earlier release.
+    /// The fields of a status from [`Diagnostic::into_status`]. `None`: the status comes from the transport.
     pub fn from_status(status: &Status) -> Option<Diagnostic> {
         let mut fields =
             Diagnostic::decode(status.details()).ok().filter(|fields| *fields != Diagnostic::default())?;

@@ -81,7 +81,7 @@ struct Installation {
     config_dir: PathBuf,
     state_dir: PathBuf,
     coordinator: String,
-    /// The address of the web page. Earlier releases have none.
+    /// The address of the web page. None: this installation serves none.
     web: Option<String>,
     cluster: String,
     /// Of the old and the new server.

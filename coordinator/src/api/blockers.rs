@@ -59,14 +59,21 @@ struct Results {
 impl Api {
     /// Why writes cannot be switched to the subscriber. Changes nothing on the clusters.
     ///
-    /// If the primary that accepts writes cannot be inspected, that is the only blocker, because the other
-    /// checks would fail for the same reason.
+    /// If agents are of another release, or the primary that accepts writes cannot be inspected, those are the only
+    /// blockers, because the other checks would fail for the same reason.
     pub(super) async fn blockers(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
         source: Source<'_>,
     ) -> Vec<Blocker> {
+        let mismatches = match source {
+            Source::Cached(_) => self.agents.known_mismatches(operation),
+            Source::Agents(_) => self.agents.find_mismatches(operation).await,
+        };
+        if !mismatches.is_empty() {
+            return mismatches.into_values().map(|error| blocker(error, None, Vec::new())).collect();
+        }
         if let Some(suspension) = operation.traffic.databases.suspension() {
             return vec![blocker(suspension, None, Vec::new())];
         }

@@ -73,7 +73,7 @@ impl Api {
             let reason = match self.inspect_host(&at, request, false, CHECK_TIMEOUT).await.map(|reply| reply.service) {
                 // A declared balancer may send readers to either cluster.
                 Ok(Some(found)) => fault(&found, writes, Some(major).filter(|_| writes || cluster.balancers.is_empty()))?,
-                Ok(None) => format!("cannot be tried by the release of the agent on host {}", at.host),
+                Ok(None) => format!("could not be tried on host {}: the agent returned no result", at.host),
                 Err(error) => format!("could not be tried on host {}: {error}", at.host),
             };
             let hint = "Check the load balancer, its health checks and the poolers behind it. After a switchover, you can roll back.";

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Api;
 use super::blockers::{MAX_ITEMS, blocker, first_items};
-use super::diff::{Compared, NotCompared};
+use super::diff::Compared;
 use crate::driver::{observe, observe_with, wait_until_applied};
 use pgleap_core::apply_health::DDL;
 use pgleap_core::definitions::{Class, Difference, accept};
@@ -42,7 +42,7 @@ impl Api {
         operation: &Operation,
         topology: &TrafficTopology,
         rechecks: &(dyn Fn(&Compared) -> bool + Sync),
-    ) -> Result<Compared, NotCompared> {
+    ) -> Result<Compared, Diagnostic> {
         let mut compared = self.compare_definitions(operation, topology).await;
         for _ in 0..MAX_RECHECKS {
             let Ok(earlier) = &mut compared else { break };
@@ -94,7 +94,7 @@ impl Api {
             !evaluate_schemas(Ok(found.clone()), &plan.cluster, plan.records_schema(), accepted).is_empty()
         };
         let compared = Box::pin(self.compare_schemas(operation, topology, &blocks)).await;
-        if let Err(NotCompared { error, .. }) = &compared {
+        if let Err(error) = &compared {
             tracing::warn!(operation = operation.id, %error, "could not compare the schemas before a switchover");
         }
         evaluate_schemas(compared, &operation.plan.cluster, operation.plan.records_schema(), accepted)
@@ -171,7 +171,7 @@ impl Api {
                 let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint("Try again.");
                 return Err(blocker(error, Some(DIFFERING_ROWS), Vec::new()));
             };
-            Ok(reply.all_conditions().into_iter().filter(|one| one.is_comparison()).collect::<Vec<_>>())
+            Ok(reply.conditions.into_iter().filter(|one| one.is_comparison()).collect::<Vec<_>>())
         };
         let (mut pending, deadline) = (poll().await?, Instant::now() + COMPARISON_TIMEOUT);
         while !pending.is_empty() {
@@ -208,7 +208,7 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool
     }
     let names: BTreeSet<String> = results.into_iter().flat_map(|result| result.unresolved_tables).collect();
     let tables = match names.len() {
-        0 => vec![format!("{} (an older agent did not record the names)", count(most, "table", "tables"))],
+        0 => vec![format!("{} (the record lacks the names)", count(most, "table", "tables"))],
         named => first_items(names.into_iter(), named.max(usize::try_from(most).unwrap_or(usize::MAX))),
     };
     let message = "the last validation found rows that differ between the two clusters";
@@ -227,10 +227,10 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool
 
 /// Empty only if the comparison is complete and found nothing that blocks a switchover.
 ///
-/// The first release can neither read nor record schemas. Its agents and its operations (`recorded` is false)
-/// must keep working, so neither counts as a failure.
+/// If the operation has not `recorded` the schemas at the conversion, every difference is unexplained, even one that
+/// `pg_upgrade` has made, so those do not count.
 fn evaluate_schemas(
-    compared: Result<Compared, NotCompared>,
+    compared: Result<Compared, Diagnostic>,
     cluster: &str,
     recorded: bool,
     accepted: &[String],
@@ -243,8 +243,7 @@ fn evaluate_schemas(
         vec![blocker(error, Some(DDL), Vec::new())]
     };
     let (differences, stall) = match compared {
-        Err(NotCompared { agent_too_old: true, .. }) => return Vec::new(),
-        Err(NotCompared { error, .. }) => return incomplete(error),
+        Err(error) => return incomplete(error),
         Ok(Compared { left_out: 0, differences, stall, .. }) => (differences, stall),
         Ok(Compared { left_out, .. }) => {
             let objects = count(left_out, "differing object was", "differing objects were");
@@ -309,7 +308,7 @@ mod tests {
         Difference { object, class, changes: Vec::new() }
     }
 
-    fn found(differences: &[Difference]) -> Result<Compared, NotCompared> {
+    fn found(differences: &[Difference]) -> Result<Compared, Diagnostic> {
         Ok(Compared {
             differences: differences.to_vec(),
             unexplained: String::new(),
@@ -318,8 +317,8 @@ mod tests {
         })
     }
 
-    fn failed(message: &str) -> Result<Compared, NotCompared> {
-        Err(NotCompared::failed(Diagnostic::unspecified(message)))
+    fn failed(message: &str) -> Result<Compared, Diagnostic> {
+        Err(Diagnostic::unspecified(message))
     }
 
     #[test]
@@ -345,9 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_and_operations_of_the_first_release_are_not_refused() {
-        let too_old = NotCompared { error: Diagnostic::default(), agent_too_old: true };
-        assert_eq!(evaluate_schemas(Err(too_old), "shop", true, &[]), []);
+    fn unexplained_differences_do_not_refuse_an_operation_without_a_baseline() {
         let unexplained = found(&[difference(Class::Unexplained, "app", "public.t")]);
         assert_eq!(evaluate_schemas(unexplained, "shop", false, &[]), []);
     }
@@ -362,7 +359,7 @@ mod tests {
             unresolved_tables: tables.iter().map(|&table| table.into()).collect(),
             ..Comparison::default()
         };
-        let of_older_agent = Comparison { unresolved: None, ..result(9, "", &[]) };
+        let without_names = Comparison { unresolved: None, ..result(9, "", &[]) };
         for (results, named) in [
             (vec![], None),
             (vec![result(9, "", &["app: public.t"])], Some("app: public.t")),
@@ -370,7 +367,7 @@ mod tests {
             (vec![result(9, "", &[]), result(1, "tables t", &["app: public.t"])], Some("app: public.t")),
             (vec![result(9, "tables t", &["app: public.t"]), result(1, "", &[])], None),
             (vec![result(9, "", &["app: public.t"]), result(1, "", &[])], None),
-            (vec![of_older_agent], Some("1 table")),
+            (vec![without_names], Some("1 table")),
         ] {
             match (evaluate_rows(results.clone(), "shop", false), named) {
                 (None, None) => {}

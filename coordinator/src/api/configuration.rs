@@ -40,7 +40,7 @@ pub(super) const PARTS: [Part; 3] = [
     },
 ];
 
-/// An agent of an earlier release reports no configuration.
+/// The configuration of a remote node cannot be read, and is not compared.
 pub(super) fn blockers(old: &ServerFacts, new: &ServerFacts) -> Vec<Blocker> {
     let (Some(old), Some(new)) = (&old.configuration, &new.configuration) else { return Vec::new() };
     let [old, new] = [old, new].map(|all| [&all.authentication, &all.settings, &all.patroni]);

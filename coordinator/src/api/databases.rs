@@ -46,7 +46,7 @@ impl Api {
         require_native_replication(known, Code::DatabaseNotChanged, "changes of databases")?;
         if !known.is_upgrading() || !known.plan.changes_databases() {
             return Err(precondition(error("the databases of this operation cannot change").with_detail(
-                "It must be in progress, replicate DDL, and have been started by a release after 0.2.",
+                "It must be in progress and replicate DDL, and its plan must support changes of databases.",
             )));
         }
         let (excluded, is_excluded) = (&known.traffic.databases.excluded, wanted == Request::Exclude);

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Api;
 use super::diff::comparable;
-use super::error::{agent_too_old, find, invalid, precondition, refused, require_native_replication};
+use super::error::{find, invalid, precondition, refused, require_native_replication};
 use crate::driver::{greet, status_diagnostic};
 use crate::explain::no_response;
 use crate::raft::audit::Authorized;
@@ -116,12 +116,11 @@ impl Api {
         let call = async {
             greet(&self.raft, &self.agents, &caller.peer.to_string(), at)
                 .await
-                .map_err(Diagnostic::unspecified)?;
+                .map_err(|error| error.diagnostic())?;
             let mut client =
                 self.agents.tasks(&at.host, &at.agent).await.map_err(|error| error.diagnostic())?;
             match client.ddl(NodeDdlRequest { node: Some(at.what.clone()), ..request }).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) if status.code() == tonic::Code::Unimplemented => Err(agent_too_old(&at.host)),
                 Err(status) => Err(status_diagnostic(&status)),
             }
         };

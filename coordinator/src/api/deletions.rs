@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Api;
-use super::error::{agent_too_old, find, invalid, precondition, refused};
+use super::error::{find, invalid, precondition, refused};
 use super::traffic::finish_command;
 use crate::driver::{greet, observe_with};
 
@@ -151,7 +151,7 @@ impl Api {
     async fn lost_redundancy(&self, kept: Side, topology: &TrafficTopology) -> Option<OnlyCopy> {
         let nodes = self.inspect_cluster(topology, kept, RESPONSE_TIMEOUT).await;
         let (primary, _) = nodes.iter().find(|(_, found)| {
-            matches!(found, Ok(Some(found)) if found.receiver_name.is_empty() && found.receivers.is_empty())
+            matches!(found, Ok(found) if found.receiver_name.is_empty() && found.receivers.is_empty())
         })?;
         let text =
             format!("the only current replica of node {}, which has no streaming standby", primary.what.name);
@@ -278,7 +278,7 @@ impl Api {
                     format!("table {name} in database \"{database}\", which only node {subscriber} has");
                 LossKind::Table.of(&format!("{database}.{name}"), text)
             })),
-            Err(failure) => found.push(uninspected(subscriber, &failure.error.message)),
+            Err(failure) => found.push(uninspected(subscriber, &failure.message)),
         }
         found
     }
@@ -294,15 +294,8 @@ impl Api {
         let (mut is_promoted, mut reason) = (None, "it is a standby".to_owned());
         for (at, found) in self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await {
             match found {
-                Ok(Some(found)) if found.receiver_name.is_empty() => {
+                Ok(found) if found.receiver_name.is_empty() => {
                     *is_promoted.get_or_insert(false) |= at.what.name != *planned;
-                }
-                // An agent before 0.3 reports the role only this way.
-                Ok(None) => {
-                    let reply = self.observe_node(topology, writer, at).await;
-                    if reply.is_some_and(|reply| reply.running && !reply.in_recovery) {
-                        *is_promoted.get_or_insert(false) |= at.what.name != *planned;
-                    }
                 }
                 Err(error) if at.what.name == *planned => reason = error,
                 _ => {}
@@ -336,7 +329,7 @@ impl Api {
             }
             let request = InspectRequest { only_copies, ..InspectRequest::default() };
             let reply = self.inspect_host(at, request, false, SEARCH_TIMEOUT).await?;
-            reply.only_copies.ok_or_else(|| agent_too_old(&at.host).message)
+            reply.only_copies.ok_or_else(|| "the agent returned no result".to_owned())
         };
         let started = Instant::now();
         match search.await {

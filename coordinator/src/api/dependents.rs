@@ -6,7 +6,7 @@ use futures::future::join_all;
 use pgleap_core::neighbors::{self, Dependent, Report};
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status};
-use pgleap_proto::agent::{InspectReply, InspectRequest, NodeQuery, PatroniFacts};
+use pgleap_proto::agent::{InspectReply, InspectRequest, NodeFacts, NodeQuery, PatroniFacts};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
@@ -24,8 +24,7 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// `Ok(None)`: the agent is of an earlier release.
-type Inspected = Result<Option<Neighbors>, String>;
+type Inspected = Result<Neighbors, String>;
 
 impl Api {
     /// The standbys and foreign servers that a switchover leaves pointing to its source.
@@ -65,7 +64,7 @@ impl Api {
             self.inspect_cluster(&topology, retired, FINISH_TIMEOUT),
             self.inspect_neighbors(kept, true, FINISH_TIMEOUT)
         );
-        let (nodes, known) = (reports(&all), moved.clone().ok().flatten().unwrap_or_default());
+        let (nodes, known) = (reports(&all), moved.clone().unwrap_or_default());
         let mut found = lines(&[
             neighbors::left_behind(&nodes, &known),
             neighbors::standbys(&nodes),
@@ -126,7 +125,7 @@ impl Api {
                 .extend(reply.iter().flat_map(|reply| &reply.nodes).filter_map(|node| node.patroni.clone()));
             let refused = match reply {
                 Err(error) => Some(error),
-                Ok(reply) => match reply.nodes.into_iter().find_map(|node| node.patroni?.removal_refused) {
+                Ok(reply) => match reply.nodes.into_iter().find_map(removal_refused) {
                     // The step of an old member that is down makes the same check before it changes anything.
                     None if side == Side::New => {
                         Some(format!("node {} or its Patroni is down", at.what.name))
@@ -165,7 +164,7 @@ impl Api {
         let request = InspectRequest { neighbors_of: Some(at.what.clone()), ..InspectRequest::default() };
         match self.inspect_host(at, request, wait, limit).await?.neighbors {
             Some(found) if !found.error.is_empty() => Err(found.error),
-            found => Ok(found),
+            found => found.ok_or_else(|| "the agent returned no result".to_owned()),
         }
     }
 
@@ -197,6 +196,11 @@ impl Api {
     }
 }
 
+/// Why the agent cannot take a member out of its cluster. Empty: it can. None: the member's Patroni does not respond.
+fn removal_refused(node: NodeFacts) -> Option<String> {
+    node.patroni.filter(|patroni| patroni.error.is_empty()).map(|patroni| patroni.removal_refused)
+}
+
 /// The clients that find the primary by the old scope's leader, which is missing during a takeover.
 fn dcs_clients(members: &[PatroniFacts], old_host: &str, new_host: &str) -> Vec<String> {
     let mut found = Vec::new();
@@ -215,7 +219,7 @@ fn dcs_clients(members: &[PatroniFacts], old_host: &str, new_host: &str) -> Vec<
 }
 
 fn reports<'a>(all: &'a [(&OnHost<Node>, Inspected)]) -> Vec<Report<'a>> {
-    all.iter().map(|(at, found)| (&at.what, found.as_ref().ok().and_then(Option::as_ref))).collect()
+    all.iter().map(|(at, found)| (&at.what, found.as_ref().ok())).collect()
 }
 
 fn lines(kinds: &[Vec<Dependent>]) -> Vec<String> {

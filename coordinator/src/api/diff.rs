@@ -14,7 +14,7 @@ use prost::Message as _;
 use tonic::{Request, Status};
 
 use super::Api;
-use super::error::{agent_too_old, find, plan_too_old, precondition, refused};
+use super::error::{find, no_plan_yet, precondition, refused};
 use crate::driver::status_diagnostic;
 use crate::explain::no_response;
 use crate::raft::audit::Authorized;
@@ -31,7 +31,7 @@ const MAX_REPLY_BYTES: usize = 12 * 1024 * 1024;
 
 /// Why the differences have no reasons.
 const NOT_RECORDED: &str = "the agents have no record of the schemas at the conversion or the latest switchover: \
-    an older pgleap started this operation, or a cluster failed over before the record was copied";
+    the operation has recorded none, or a cluster failed over before the record was copied";
 
 /// The result of a comparison.
 #[derive(Debug, Clone)]
@@ -44,21 +44,6 @@ pub(super) struct Compared {
     pub left_out: usize,
     /// What kept the subscriber from catching up, so that the differences could not be confirmed.
     pub stall: Option<String>,
-}
-
-/// Why a comparison has no result.
-#[derive(Debug, Clone)]
-pub(super) struct NotCompared {
-    /// Which agent or server failed.
-    pub error: Diagnostic,
-    /// The agent is of a release that cannot read definitions.
-    pub agent_too_old: bool,
-}
-
-impl NotCompared {
-    pub(super) fn failed(error: Diagnostic) -> NotCompared {
-        NotCompared { error, agent_too_old: false }
-    }
 }
 
 /// Where definitions come from: an agent, the node that it reads, and the time.
@@ -83,8 +68,7 @@ impl Api {
         // Write the audit entry first. If that fails, show nothing.
         self.audit.done(caller).await?;
         let compared = self.compare_schemas(operation, &topology, &|_| false).await;
-        let Compared { differences, unexplained, left_out, .. } =
-            compared.map_err(|failure| precondition(failure.error))?;
+        let Compared { differences, unexplained, left_out, .. } = compared.map_err(precondition)?;
         let mut reply = DiffReply {
             operation: operation.id.clone(),
             old_major: operation.plan.old_major,
@@ -114,7 +98,7 @@ impl Api {
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-    ) -> Result<Compared, NotCompared> {
+    ) -> Result<Compared, Diagnostic> {
         let (writer, old_major) = (operation.traffic.writer, operation.plan.old_major);
         // Both records of the conversion were made on the seed's host. The standbys of a primary copy its records.
         let seed = seed_of(operation).filter(|seed| seed.host != topology.new.host);
@@ -162,7 +146,7 @@ impl Api {
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
-    ) -> Result<Vec<ObjectName>, NotCompared> {
+    ) -> Result<Vec<ObjectName>, Diagnostic> {
         let databases = topology.cluster.databases.iter().map(|one| one.database.clone()).collect();
         let request = DefinitionsRequest {
             operation: operation.id.clone(),
@@ -186,7 +170,7 @@ impl Api {
         sources: &[Source<'_>],
         request: &DefinitionsRequest,
         old_major: u32,
-    ) -> Result<States, NotCompared> {
+    ) -> Result<States, Diagnostic> {
         let all = sources.iter().map(|source| self.read_any(source, request.clone()));
         let mut all = futures::future::try_join_all(all).await?.into_iter();
         let mut next = || all.next().flatten();
@@ -202,7 +186,7 @@ impl Api {
         &self,
         source: &Source<'_>,
         mut request: DefinitionsRequest,
-    ) -> Result<Option<Objects>, NotCompared> {
+    ) -> Result<Option<Objects>, Diagnostic> {
         let renamed = || source.names.iter().filter(|[now, former]| now != former);
         for name in
             request.databases.iter_mut().chain(request.objects.iter_mut().map(|object| &mut object.database))
@@ -229,26 +213,19 @@ impl Api {
         at: &OnHost<Node>,
         time: Time,
         request: DefinitionsRequest,
-    ) -> Result<Option<Objects>, NotCompared> {
+    ) -> Result<Option<Objects>, Diagnostic> {
         let OnHost { host, agent, what: node } = at;
         let is_now = time == Time::Now;
         let call = async {
-            let client = self
-                .agents
-                .client(host, agent)
-                .await
-                .map_err(|error| NotCompared::failed(error.diagnostic()));
+            let client = self.agents.client(host, agent).await.map_err(|error| error.diagnostic());
             // The recorded schemas are optional.
             let mut client = match client {
                 Err(_) if !is_now => return Ok(None),
                 client => client?.max_encoding_message_size(pgleap_proto::MAX_MESSAGE_BYTES),
             };
             let request = DefinitionsRequest { node: Some(node.clone()), state: time.into(), ..request };
-            let explain = |status: Status| match status.code() {
-                tonic::Code::Unimplemented => NotCompared { error: agent_too_old(host), agent_too_old: true },
-                _ => NotCompared::failed(
-                    status_diagnostic(&status).context(format!("node {} on host {host}", node.name)),
-                ),
+            let explain = |status: Status| {
+                status_diagnostic(&status).context(format!("node {} on host {host}", node.name))
             };
             let replies = client.definitions(Request::new(request)).await;
             if replies.as_ref().is_err_and(|status| status.code() == tonic::Code::Unavailable) {
@@ -274,7 +251,7 @@ impl Api {
         };
         tokio::time::timeout(RPC_TIMEOUT, call).await.map_err(|_| {
             let message = format!("node {} on host {host}: {}", node.name, no_response(RPC_TIMEOUT));
-            NotCompared::failed(Diagnostic::unspecified(message))
+            Diagnostic::unspecified(message)
         })?
     }
 }
@@ -289,7 +266,7 @@ pub(super) fn comparable(operation: &Operation) -> Result<TrafficTopology, Diagn
         );
         return Err(Diagnostic::new(Code::CannotCompare, message).with_detail("Only one cluster is left."));
     }
-    let topology = operation.plan.traffic_topology().ok_or_else(plan_too_old)?;
+    let topology = operation.plan.traffic_topology().ok_or_else(no_plan_yet)?;
     let is_running = operation.plan.steps.iter().any(|step| {
         matches!(&step.action.kind, Some(Kind::CreateMarker(create)) if create.inherited)
             && operation.steps.get(&step.id).is_some_and(|record| record.state == StepState::Done)

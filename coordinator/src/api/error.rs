@@ -38,12 +38,6 @@ pub(super) fn stopping() -> Status {
         .into_status(tonic::Code::Unavailable)
 }
 
-/// The error for an agent that does not implement a call.
-pub(super) fn agent_too_old(host: &str) -> Diagnostic {
-    Diagnostic::new(Code::AgentTooOld, format!("the agent of host {host} is too old for this command"))
-        .with_hint("Update the agent.")
-}
-
 /// Refuses a command that needs the logical replication of PostgreSQL itself.
 pub(super) fn require_native_replication(
     operation: &Operation,
@@ -57,9 +51,9 @@ pub(super) fn require_native_replication(
     Err(precondition(error.with_hint("See \"PostgreSQL 9.6\" in docs/support.md.")))
 }
 
-/// The error for a plan without a traffic topology.
-pub(super) fn plan_too_old() -> Diagnostic {
-    Diagnostic::new(Code::PlanTooOld, "the operation was planned by an older version of pgleap")
+/// The error for an operation without a traffic topology.
+pub(super) fn no_plan_yet() -> Diagnostic {
+    Diagnostic::new(Code::PlanTooOld, "the operation has no plan, because it has not left the queue")
 }
 
 /// Turns a refusal of the log or of the state into a status.

@@ -47,8 +47,8 @@ pub(super) fn certain_problems(
     let of_publisher = observation(side.other())
         .into_iter()
         .filter(|reply| !reply.fenced)
-        .flat_map(|reply| reply.all_conditions());
-    found.extend(of_publisher.map(|condition| of_condition(follower, &condition)));
+        .flat_map(|reply| &reply.conditions);
+    found.extend(of_publisher.map(|condition| of_condition(follower, condition)));
     found.retain(|problem| problem.certain && (has_heartbeat || problem.kind != Kind::Slow));
     found
 }

@@ -33,6 +33,7 @@ mod over;
 mod poolers;
 mod propose;
 mod recent;
+mod release_status;
 mod rollout;
 mod routes;
 mod start;
@@ -51,6 +52,8 @@ mod wal_status;
 mod audit_tests;
 #[cfg(test)]
 pub(crate) mod queue_tests;
+#[cfg(test)]
+mod release_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 #[cfg(test)]

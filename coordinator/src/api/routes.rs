@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Api;
 use super::error::{find, precondition, refused};
-use crate::driver::greet;
+use crate::driver::{Cause, greet};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpe
         .routes(old, writer)
         .iter()
         .any(|old| plan.step(&old.id).is_some() && steps.iter().any(|new| new.id == old.id && new != old));
-    // A plan keeps the defaults of the release that built it until the operator changes a limit.
+    // A plan keeps the defaults with which it was built until the operator changes a limit.
     let follows_file = old.traffic.lag != new.traffic.lag || operation.traffic.has_changed_limits;
     let lag_limits = Some(new.traffic.lag).filter(|limits| follows_file && *limits != plan.traffic.lag);
     (operation.status == Lifecycle::Ready && rest(old) == rest(new) && !is_edited).then(|| RouteChange {
@@ -72,8 +72,11 @@ impl Api {
         for step in &added {
             let at = OnHost { host: step.host.clone(), agent: step.agent.clone(), what: () };
             let greeted = greet(&self.raft, &self.agents, "coordinator", &at).await;
-            greeted.map_err(|error| {
-                failure(format!("could not reach the agent of host {}: {error}", at.host), "Start it.")
+            greeted.map_err(|error| match error.cause {
+                Cause::Connection(why) => {
+                    failure(format!("could not reach the agent of host {}: {why}", at.host), "Start it.")
+                }
+                Cause::Mismatch(error) => precondition(error),
             })?;
         }
         let command = Command::ChangeRoutes { operation: operation.id.clone(), change: Box::new(change) };

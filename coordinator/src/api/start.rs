@@ -32,6 +32,7 @@ impl Api {
         let fleet = spec(&state)?;
         let cluster = cluster(&fleet, &request.cluster)?;
         let facts = self.agents.facts(cluster).await;
+        require_one_release(&facts)?;
         let id = new_id(&request.cluster);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
         Ok(PlanReply { stages: pgleap_core::fleet::stages(cluster), ..present(&plan) })
@@ -64,6 +65,7 @@ impl Api {
         let cluster = cluster(&fleet, &name)?;
         let permit = self.agents.turn_to_inspect().await;
         let facts = self.agents.facts(cluster).await;
+        require_one_release(&facts)?;
         let findings = check::run(cluster, &facts, &state.owners(&fleet), self.raft.now());
         ready(&findings, accept_warnings).map_err(|unready| not_ready(&name, &unready))?;
         let id = new_id(&name);
@@ -125,6 +127,10 @@ fn started(state: &State, id: String) -> StartReply {
         (None, _) => String::new(),
     };
     StartReply { operation: id, waits_for }
+}
+
+fn require_one_release(facts: &check::Facts) -> Result<(), Status> {
+    facts.mismatches.values().next().map_or(Ok(()), |error| Err(precondition(error.clone())))
 }
 
 fn not_ready(cluster: &str, unready: &Unready) -> Status {

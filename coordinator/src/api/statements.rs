@@ -6,11 +6,11 @@ use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{StatementsReply, StatementsRequest};
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest};
 use pgleap_proto::node::Node;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Api;
 use super::diff::comparable;
-use super::error::{agent_too_old, find, invalid, precondition, refused};
+use super::error::{find, invalid, precondition, refused};
 use crate::driver::status_diagnostic;
 use crate::explain::no_response;
 use crate::raft::audit::Authorized;
@@ -75,12 +75,11 @@ impl Api {
         let call = async {
             let mut client = self.agents.client(host, agent).await.map_err(|error| error.diagnostic())?;
             let request = StatementsRequest { node: Some(node.clone()), ..request };
-            client.statements(request).await.map(tonic::Response::into_inner).map_err(|status| {
-                match status.code() {
-                    Code::Unimplemented => agent_too_old(host),
-                    _ => status_diagnostic(&status).context(&context),
-                }
-            })
+            client
+                .statements(request)
+                .await
+                .map(tonic::Response::into_inner)
+                .map_err(|status| status_diagnostic(&status).context(&context))
         };
         let timed_out = |_| Err(Diagnostic::unspecified(no_response(RPC_TIMEOUT)).context(&context));
         tokio::time::timeout(RPC_TIMEOUT, call).await.unwrap_or_else(timed_out).map_err(precondition)

@@ -139,7 +139,8 @@ impl Api {
             wal_status::add(&mut status, operation, &traffic);
             status.databases = super::databases::present(operation);
             failover_status::add(&mut status, operation, &traffic);
-            let is_pending = unknown_status::add(&mut status, operation, &traffic.freshness, times);
+            let is_pending = unknown_status::add(&mut status, operation, &traffic, times);
+            super::release_status::add(&mut status, operation, self.agents.known_mismatches(operation));
             client_path::add(&mut status, client_path);
             client_path::add_outage(&mut status, operation, &traffic);
             super::task_status::add(&mut status, operation, &traffic);
@@ -183,6 +184,11 @@ impl Api {
     async fn readiness(&self, operation: &Operation) -> Readiness {
         let topology = operation.plan.traffic_topology().filter(|_| operation.status == Lifecycle::Ready);
         let Some(topology) = topology else { return Readiness::default() };
+        // An inspection would only report the consequences.
+        if !self.agents.known_mismatches(operation).is_empty() {
+            let blockers = self.blockers(operation, &topology, Source::Cached(None)).await;
+            return Readiness { blockers, ..Readiness::default() };
+        }
         let inspection = self.cached_inspection(operation, &topology).await;
         let source = Source::Cached(inspection.as_ref());
         Readiness {

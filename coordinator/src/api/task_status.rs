@@ -17,11 +17,15 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
     status.tasks = now.tasks.to_vec();
     let is_ready = operation.status == Status::Ready;
     // Steps stop servers on purpose, and report those that they need.
-    let has_outage =
-        !is_ready || status.problems.iter().any(|one| one.code.parse() == Ok(Code::StateUnknown));
+    let is_outage =
+        |one: &FollowerProblem| matches!(one.code.parse(), Ok(Code::StateUnknown | Code::AgentTooOld));
+    let has_outage = !is_ready || status.problems.iter().any(is_outage);
     let is_down = |task: &TaskState| matches!(now.nodes.get(&task.subject), Some(Ok(node)) if !node.running);
-    let found =
-        problems(now.tasks.iter().filter(|task| !(has_outage && (task.is_transient || is_down(task)))));
+    let waits_for_update =
+        |task: &TaskState| task.last_error.as_ref().is_some_and(|error| error.is(Code::AgentTooOld));
+    let is_consequence =
+        |task: &TaskState| has_outage && (task.is_transient || is_down(task) || waits_for_update(task));
+    let found = problems(now.tasks.iter().filter(|task| !is_consequence(task)));
     if let Some(first) = found.iter().find(|one| one.needs_attention) {
         if is_ready && !status.needs_attention {
             status.reason.clone_from(&first.message);

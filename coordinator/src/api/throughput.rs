@@ -51,7 +51,7 @@ impl Api {
             let call = async {
                 greet(&self.raft, &self.agents, &caller.peer.to_string(), at)
                     .await
-                    .map_err(Status::unavailable)?;
+                    .map_err(|error| Status::unavailable(error.cause.to_string()))?;
                 let (mut client, target) = self.throughput(operation, at).await?;
                 client.limit_copy(LimitCopyRequest { target: Some(target), bytes_per_second }).await
             };
@@ -64,7 +64,10 @@ impl Api {
                         at.host,
                         explain_status(&status)
                     );
-                    Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message)
+                    let unreachable = || Diagnostic::new(pgleap_proto::Code::AgentUnreachable, message);
+                    self.agents
+                        .mismatch(&at.host)
+                        .unwrap_or_else(unreachable)
                         .into_status(Code::FailedPrecondition)
                 })?;
         }
@@ -122,7 +125,7 @@ impl Api {
             [vec![primary], join_all(standbys).await].concat()
         };
         let note = |(at, result): (&OnHost<Node>, Result<(), Status>)| {
-            let status = result.err().filter(|status| status.code() != Code::Unimplemented)?;
+            let status = result.err()?;
             Some(format!(
                 "node {} may be slow at first, because it could not be prewarmed: {}",
                 at.what.name,

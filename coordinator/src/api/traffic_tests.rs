@@ -17,7 +17,7 @@ async fn status(client: &mut FleetClient<Channel>) -> OperationStatus {
     client.status(named("ledger")).await.unwrap().into_inner().operations.remove(0)
 }
 
-fn to(side: Side, request_id: &str, accept: &[&str]) -> SwitchoverRequest {
+pub(super) fn to(side: Side, request_id: &str, accept: &[&str]) -> SwitchoverRequest {
     SwitchoverRequest {
         name: "ledger".into(),
         to: side.into(),
@@ -28,7 +28,7 @@ fn to(side: Side, request_id: &str, accept: &[&str]) -> SwitchoverRequest {
 }
 
 /// Starts a switchover and waits for its end.
-async fn switch(client: &mut FleetClient<Channel>, request: SwitchoverRequest) -> OperationStatus {
+pub(super) async fn switch(client: &mut FleetClient<Channel>, request: SwitchoverRequest) -> OperationStatus {
     client.switchover(request).await.unwrap();
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
@@ -42,7 +42,7 @@ async fn switch(client: &mut FleetClient<Channel>, request: SwitchoverRequest) -
 }
 
 /// Starts an operation and waits until it is ready for a switchover.
-async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) {
+pub(super) async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) {
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
@@ -67,7 +67,7 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         unresolved_tables,
         ..Comparison::default()
     });
-    fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
+    fixture.agents[2].fails_definitions(Some(Status::failed_precondition("lock timeout")));
 
     let dry_run = |list_blockers| TrySwitchoverRequest {
         name: "ledger".into(),
@@ -111,8 +111,8 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 
-    // A later comparison replaces that result. The agents of the first release need none.
-    fixture.agents[2].fails_definitions(Status::unimplemented(""));
+    // A later comparison replaces that result.
+    fixture.agents[2].fails_definitions(None);
     client.try_switchover(dry_run(true)).await.unwrap();
     assert!(status(&mut client).await.blockers.iter().all(|blocker| blocker.accept != ["ddl"]));
 
@@ -178,15 +178,14 @@ async fn a_failed_schema_comparison_needs_consent() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
     fixture.agents[2].inspected(fixture.facts("db1"));
-    fixture.agents[2].fails_definitions(Status::failed_precondition("lock timeout"));
+    fixture.agents[2].fails_definitions(Some(Status::failed_precondition("lock timeout")));
     let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
     let error = diagnostic(&refused);
     assert!(error.is(ErrorCode::SchemasNotCompared) && error.message.contains("lock timeout"), "{error:?}");
     assert!(error.hint.contains("--accept ddl"), "{error:?}");
     let switched = switch(&mut client, to(Side::New, "w-1", &["ddl"])).await;
     assert_eq!(switched.traffic.unwrap().writer, "new");
-    // The reply of an agent of the first release.
-    fixture.agents[2].fails_definitions(Status::unimplemented(""));
+    fixture.agents[2].fails_definitions(None);
     assert_eq!(switch(&mut client, to(Side::Old, "w-2", &[])).await.traffic.unwrap().writer, "old");
     serving.stop().await;
 }

@@ -11,7 +11,7 @@ use pgleap_proto::traffic::KeptWal;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
-use crate::driver::{Fact, Freshness, MAX_FACT_AGE, Unknown, guarded_nodes};
+use crate::driver::{Fact, Freshness, MAX_FACT_AGE, TrafficNow, Unknown, guarded_nodes};
 
 /// The times at which facts are evaluated.
 #[derive(Debug, Clone, Copy)]
@@ -48,9 +48,10 @@ pub(super) fn is_monitored(operation: &Operation) -> bool {
 pub(super) fn add(
     status: &mut OperationStatus,
     operation: &Operation,
-    freshness: &Freshness,
+    now: &TrafficNow,
     times: Times,
 ) -> bool {
+    let freshness = &now.freshness;
     let Some(topology) = operation.plan.traffic_topology().filter(|_| operation.is_upgrading()) else {
         return false;
     };
@@ -65,7 +66,7 @@ pub(super) fn add(
     // The first fact of a node explains its others, and an unreachable node explains the lag of the others.
     overdue.dedup_by_key(|one| (one.name, one.fact == Fact::Reads));
     overdue.sort_by_key(|one| one.fact);
-    let problems: Vec<FollowerProblem> = overdue.into_iter().map(problem).collect();
+    let problems: Vec<FollowerProblem> = overdue.into_iter().map(|one| problem(one, now)).collect();
 
     let (is_ready, cluster) = (operation.status == Lifecycle::Ready, &operation.plan.cluster);
     // The steps or the switchover that have just completed are recent evidence, too.
@@ -121,8 +122,7 @@ fn missing_facts<'t>(
             (Fact::Sample, monitored),
             (Fact::Server, monitored),
             (Fact::Lag, monitored && is_primary),
-            // Operations of the first release may have its agents, which report no apply state.
-            (Fact::Apply, monitored && is_primary && *side != writer && operation.plan.records_schema()),
+            (Fact::Apply, monitored && is_primary && *side != writer),
             // Polling starts when a step creates the slots, not at a change of state.
             (Fact::Wal, has_slots && freshness.was_polled(Fact::Wal, name)),
         ];
@@ -147,7 +147,7 @@ fn missing_facts<'t>(
     missing.collect()
 }
 
-fn problem(missing: &Missing<'_>) -> FollowerProblem {
+fn problem(missing: &Missing<'_>, now: &TrafficNow) -> FollowerProblem {
     let Missing { fact, name, host, unknown } = missing;
     let (what, check) = match fact {
         Fact::Sample => (format!("the state of node \"{name}\" is unknown"), "pgleap-agent"),
@@ -167,12 +167,13 @@ fn problem(missing: &Missing<'_>) -> FollowerProblem {
         Some(age) => format!("last known {} ago", seconds(age.as_secs_f64())),
         None => "never observed by the current Raft leader".to_owned(),
     };
+    let awaits_resync = matches!(now.nodes.get(*name), Some(Ok(reply)) if reply.lag_awaits_resync);
     FollowerProblem {
         kind: "unknown".to_owned(),
         code: Code::StateUnknown.to_string(),
         message: format!("{what}: {}", unknown.why),
         evidence: vec![age],
-        cure: if *fact == Fact::Lag && unknown.why.contains("resynchronized") {
+        cure: if *fact == Fact::Lag && awaits_resync {
             WAIT_FOR_TABLES.to_owned()
         } else {
             format!("Check {check} on host \"{host}\".")
@@ -184,4 +185,4 @@ fn problem(missing: &Missing<'_>) -> FollowerProblem {
 
 #[cfg(test)]
 #[path = "unknown_tests.rs"]
-mod tests;
+pub(super) mod tests;

@@ -59,7 +59,7 @@ impl Monitored {
     fn status(&self, monitored: Duration) -> OperationStatus {
         let mut status = OperationStatus { next: "pgleap switchover".into(), ..OperationStatus::default() };
         let times = Times { now: self.now, monitored, in_state: HOUR };
-        status.idle = !add(&mut status, &self.operation, &self.traffic.freshness, times);
+        status.idle = !add(&mut status, &self.operation, &self.traffic, times);
         status
     }
 }
@@ -100,9 +100,9 @@ fn each_missing_fact_needs_attention_after_the_grace_period() {
 
 #[test]
 fn lag_that_resynchronizations_hide_has_their_hint() {
-    let hints = ["table t is being resynchronized on node n1", "no heartbeat"].map(|reason| {
+    let hints = [true, false].map(|lag_awaits_resync| {
         let mut case = Monitored::new();
-        let reply = ObserveReply { lag_bytes: -1, reason: reason.into(), ..healthy() };
+        let reply = ObserveReply { lag_bytes: -1, lag_awaits_resync, ..healthy() };
         case.poll(MAX_FACT_AGE.as_secs() + 1, &Ok(reply));
         case.status(HOUR).problems[0].cure == WAIT_FOR_TABLES
     });
@@ -164,7 +164,7 @@ fn unknown_nodes_are_reported_while_steps_are_repeated_after_a_failover() {
     assert!(status.needs_attention && status.problems.len() == 1, "{status:#?}");
 }
 
-async fn until(
+pub(in crate::api) async fn until(
     client: &mut FleetClient<Channel>,
     condition: impl Fn(&OperationStatus) -> bool,
 ) -> StatusReply {
@@ -217,9 +217,6 @@ async fn unreachable_agent_shows_in_status_and_metrics_until_it_returns() {
 #[tokio::test]
 async fn early_failover_that_cannot_be_adopted_shows_its_reason() {
     let fixture = Fixture::movable().await;
-    for agent in &fixture.agents {
-        agent.adopts_failovers();
-    }
     let _go = held_up(&fixture, 3, "replicate.validate");
     let serving = fixture.serve().await;
     let mut client = fixture.client(&serving, Role::Operator).await;

@@ -18,9 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::error::{
-    agent_too_old, find, invalid, plan_too_old, precondition, refused, require_native_replication,
-};
+use super::error::{find, invalid, no_plan_yet, precondition, refused, require_native_replication};
 use super::{Api, Events};
 use crate::driver::status_diagnostic;
 use crate::raft::audit::Authorized;
@@ -199,9 +197,6 @@ impl Api {
         };
         let mut events = match client.compare(request.clone()).await {
             Ok(events) => events.into_inner(),
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                return failed(agent_too_old(&host));
-            }
             Err(status) => return failed(status_diagnostic(&status)),
         };
         loop {
@@ -253,7 +248,7 @@ fn result(finished: Finished) -> Result<validate_event::Kind, Diagnostic> {
         Some(finished::Outcome::Done(done)) => match done.output.and_then(|output| output.kind) {
             Some(output::Kind::Validated(found)) => Ok(validate_event::Kind::Rows(found)),
             Some(output::Kind::CheckedIndexes(found)) => Ok(validate_event::Kind::Indexes(found)),
-            _ => Err(no_result().with_hint("Install the same version of pgleap on all hosts.")),
+            _ => Err(no_result()),
         },
         Some(finished::Outcome::Failed(failed)) => {
             Err(failed.diagnostic().with_detail(failed.evidence.join("\n    ")))
@@ -267,7 +262,7 @@ fn result(finished: Finished) -> Result<validate_event::Kind, Diagnostic> {
 fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficTopology, Diagnostic> {
     let cluster = &operation.plan.cluster;
     let (status, topology) = (operation.status_name(), operation.plan.traffic_topology());
-    let topology = topology.ok_or_else(plan_too_old)?;
+    let topology = topology.ok_or_else(no_plan_yet)?;
     let error =
         |reason: String| Diagnostic::new(Code::CannotCompare, format!("cannot compare rows: {reason}"));
     match &operation.status {

@@ -9,7 +9,7 @@ use tonic::Response;
 
 use super::agent_handshake::{Handshake, RecordWhen};
 use super::agents::Agents;
-use super::errors::{status_diagnostic, typed};
+use super::errors::status_diagnostic;
 use crate::explain::no_response;
 use crate::raft::Raft;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
@@ -85,10 +85,13 @@ async fn part_of(
 ) -> Result<CarryReply, Diagnostic> {
     let call = async {
         // An agent responds only to callers that know its identity.
-        handshake.greet(&at.host, &at.agent, RecordWhen::Identity).await.map_err(Diagnostic::unspecified)?;
+        handshake
+            .greet(&at.host, &at.agent, RecordWhen::Identity)
+            .await
+            .map_err(|error| error.diagnostic())?;
         let client = handshake.agents.traffic(&at.host, &at.agent).await.map_err(|error| error.diagnostic());
         let reply = client?.carry(request).await;
-        reply.map(Response::into_inner).map_err(|status| typed(status_diagnostic(&status), None))
+        reply.map(Response::into_inner).map_err(|status| status_diagnostic(&status))
     };
     let timed_out = |_| Err(Diagnostic::unspecified(no_response(RPC_TIMEOUT)));
     tokio::time::timeout(RPC_TIMEOUT, call).await.unwrap_or_else(timed_out)

@@ -157,8 +157,10 @@ pub(super) async fn advance(context: TaskContext, slot: String) {
 
 /// A schema that cannot be restored fails in the same way every time, unlike a timeout or a terminated session.
 fn gives_up(state: State, failures: u32, status: &Status) -> bool {
-    let is_interrupted = Diagnostic::from_status(status)
-        .is_some_and(|error| error.is(Code::PeerAgentUnreachable) || error.sqlstate.starts_with("57"));
+    let is_interrupted = Diagnostic::from_status(status).is_some_and(|error| {
+        matches!(error.code(), Some(Code::PeerAgentUnreachable | Code::AgentTooOld))
+            || error.sqlstate.starts_with("57")
+    });
     match state {
         State::Creating if status.code() == tonic::Code::FailedPrecondition && !is_interrupted => true,
         State::Creating | State::Copying => failures >= MAX_COPY_FAILURES,
@@ -172,10 +174,6 @@ async fn propose(context: &TaskContext, known: &Operation, change: Change) -> bo
 }
 
 fn failure(status: &Status) -> Diagnostic {
-    if status.code() == tonic::Code::Unimplemented {
-        return Diagnostic::new(Code::AgentTooOld, "an agent cannot change the replicated databases")
-            .with_hint("Update the agents of both primaries.");
-    }
     let (error, evidence) = with_evidence(status);
     let code = if error.is(Code::OnlyCopy) { Code::OnlyCopy } else { Code::DatabaseNotChanged };
     error.with_code(code).with_detail(evidence.into_iter().take(3).collect::<Vec<_>>().join("; "))

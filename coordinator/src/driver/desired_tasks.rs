@@ -24,6 +24,8 @@ pub(super) enum TaskKind {
     Wal,
     /// Collect the results and events of the agents' background tasks.
     AgentTasks,
+    /// Notice agents of another release.
+    Releases,
     /// Notice new, renamed and dropped databases.
     WatchDatabases,
     /// Take a pending database to its next state. A change of any field restarts the task.
@@ -95,9 +97,15 @@ pub(super) fn desired_tasks(
         desired_tasks.jobs.push(TaskKind::Wal);
     }
     if operation.is_taking_ports()
-        || desired_tasks.jobs.iter().any(|job| matches!(job, TaskKind::Wal | TaskKind::Watch))
+        || desired_tasks
+            .jobs
+            .iter()
+            .any(|job| matches!(job, TaskKind::Wal | TaskKind::Watch | TaskKind::EarlyWatch))
     {
         desired_tasks.jobs.push(TaskKind::AgentTasks);
+    }
+    if operation.is_active() && !operation.plan.steps.is_empty() {
+        desired_tasks.jobs.push(TaskKind::Releases);
     }
     desired_tasks
 }

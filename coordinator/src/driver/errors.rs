@@ -5,28 +5,18 @@ use tonic::Status;
 
 use crate::explain::explain_status;
 
-/// The agent's diagnostic, or else the text of the transport or of an agent of an earlier release.
+/// The agent's diagnostic, or else the text of the transport.
 pub fn status_diagnostic(status: &Status) -> Diagnostic {
-    Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::or_text(None, &explain_status(status)))
+    Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::unspecified(explain_status(status)))
 }
 
 /// As [`status_diagnostic`], and separately the evidence, which agents put on the lines below the text.
 pub(super) fn with_evidence(status: &Status) -> (Diagnostic, Vec<String>) {
     let text = explain_status(status);
     let (first_line, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let error = Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::or_text(None, first_line));
+    let error = Diagnostic::from_status(status).unwrap_or_else(|| Diagnostic::unspecified(first_line));
     let evidence = text.strip_prefix(&error.to_string()).unwrap_or(rest);
     (error, evidence.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
-}
-
-/// Gives the text of an earlier release `code`, or marks it as unspecified. Once it has been wrapped in other
-/// words, it must not be matched by its text.
-pub(super) fn typed(error: Diagnostic, code: Option<Code>) -> Diagnostic {
-    match code {
-        _ if !error.is_legacy() => error,
-        Some(code) => error.with_code(code),
-        None => Diagnostic::unspecified(error.message),
-    }
 }
 
 /// The code for an agent that is unreachable because of `cause`.
@@ -37,26 +27,13 @@ pub fn unreachable_code(cause: &str) -> Code {
 
 #[cfg(test)]
 mod tests {
-    use pgleap_core::codes::{Occasion, specific};
-
     use super::*;
 
     #[test]
-    fn error_of_a_current_agent_keeps_its_code_and_fields() {
+    fn error_of_an_agent_keeps_its_code_and_fields() {
         let error = Diagnostic::new(Code::SequencesDiffer, "first\nsecond").with_hint("Retry.");
         let details = error.clone().into_status(tonic::Code::Internal).details().to_vec();
         let status = Status::with_details(tonic::Code::Internal, format!("{error}\nline"), details.into());
-        assert_eq!(with_evidence(&status), (error.clone(), vec!["line".to_owned()]));
-        assert_eq!(typed(error.clone(), Some(Code::Internal)), error);
-    }
-
-    #[test]
-    fn error_of_a_released_agent_gets_its_code_by_text() {
-        let (error, evidence) =
-            with_evidence(&Status::internal("node o1 has 2 prepared transactions (a)\nline"));
-        let code = specific(Occasion::Attempt, &error);
-        assert!(typed(error.clone(), code).is(Code::PreparedTransactions));
-        assert!(typed(error, None).is_unspecified());
-        assert_eq!(evidence, ["line"]);
+        assert_eq!(with_evidence(&status), (error, vec!["line".to_owned()]));
     }
 }

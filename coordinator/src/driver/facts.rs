@@ -68,6 +68,8 @@ impl Agents {
                 }
             }
         }
+        let hosts = facts.unreachable.keys();
+        facts.mismatches = hosts.filter_map(|host| Some((host.clone(), self.mismatch(host)?))).collect();
         facts
     }
 

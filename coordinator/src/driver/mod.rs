@@ -33,6 +33,7 @@ mod offers;
 mod outage;
 mod reads;
 mod recheck;
+mod releases;
 mod replay;
 mod step;
 mod switchover;
@@ -60,7 +61,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 pub(crate) use agent_handshake::greet;
-pub use agents::{Agents, Connect, IsClosed, Link, ThroughputCalls, Unreachable};
+pub use agents::{Agents, Cause, Connect, IsClosed, Link, ThroughputCalls, Unreachable};
 pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use copy_rows::copy_local_writes;
 pub use errors::{status_diagnostic, unreachable_code};
@@ -337,6 +338,7 @@ impl Driver {
             TaskKind::WatchDatabases => Box::pin(databases::watch(context)),
             TaskKind::Database { slot, .. } => Box::pin(databases::advance(context, slot.clone())),
             TaskKind::AgentTasks => Box::pin(agent_tasks::run(context)),
+            TaskKind::Releases => Box::pin(releases::watch(context)),
             TaskKind::Wal => Box::pin(WalTask { context }.run()),
         })
     }

@@ -11,7 +11,6 @@ use pgleap_proto::caller::Meant;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{Action, CatchUp, Validate};
-use tonic::Code;
 
 use super::agent_handshake::{Handshake, RecordWhen};
 use super::agents::Agents;
@@ -133,14 +132,13 @@ impl Handshake<'_> {
             return Ok(());
         }
         let ask = async {
-            let mut greeted = self.greet(&to.host, &to.agent, RecordWhen::Identity).await?;
+            let mut greeted = self
+                .greet(&to.host, &to.agent, RecordWhen::Identity)
+                .await
+                .map_err(|error| error.cause.to_string())?;
             let request = OfferRequest { operation: operation.to_owned(), offers: to.what.clone() };
-            match greeted.client.offer(request).await {
-                Ok(_) => Ok(greeted.meant),
-                // An agent older than this call knows no offers and lets every other agent read.
-                Err(status) if status.code() == Code::Unimplemented => Ok(greeted.meant),
-                Err(status) => Err(explain_status(&status)),
-            }
+            greeted.client.offer(request).await.map_err(|status| explain_status(&status))?;
+            Ok(greeted.meant)
         };
         let late = || Err(no_response(RPC_TIMEOUT));
         let meant = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late())?;

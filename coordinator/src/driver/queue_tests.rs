@@ -74,7 +74,7 @@ async fn unchanged_operation_is_skipped() {
     let mut hand = ByHand::new();
     (0..3).for_each(|n| hand.begin(n, 2));
     hand.reconcile();
-    assert_eq!(hand.driver.tasks.len(), 3);
+    assert_eq!(hand.driver.tasks.len(), 6, "each has a step, and the watch for other releases");
     let state = hand.state.clone();
     assert_eq!(hand.driver.changed(&state, true), BTreeSet::new());
     assert!(!hand.driver.queue.stale);

@@ -20,7 +20,6 @@ use super::offers;
 use super::task::TaskContext;
 use crate::explain::explain_status;
 use crate::raft::LOST_DISK;
-use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::plan::{PlannedStep, bind, for_finish};
 use pgleap_core::state::{Command, Outcome, Reply, Status as OperationStatus, StepState, Verb};
 
@@ -54,6 +53,7 @@ impl StepTask {
         let mut blocked = Backoff::new(BLOCKED_RETRY_DELAY.0, BLOCKED_RETRY_DELAY.1);
         let planned = self.step.clone();
         loop {
+            self.wait_for_one_release().await;
             if self.verb == Verb::Undo {
                 self.step = self.undo_target(&planned).await;
             }
@@ -100,11 +100,7 @@ impl StepTask {
                 None => {
                     let message = format!("the agent on host \"{host}\" ended the step without an outcome");
                     let error = Diagnostic::new(Code::IncompatibleRequest, message)
-                        .with_detail("The agent and the coordinator are of different versions.")
-                        .with_hint(format!(
-                            "Install the same version on both, then run \"pgleap retry {}\".",
-                            self.context.operation
-                        ));
+                        .with_hint(format!("Run \"pgleap retry {}\".", self.context.operation));
                     Outcome::Failed { message: error.into(), evidence: Vec::new() }
                 }
             };
@@ -134,6 +130,17 @@ impl StepTask {
         Some((self.with_cause(finished).await, agent))
     }
 
+    /// Waits while an agent of the operation is of another release. The step's own agent may need it, and would fail.
+    async fn wait_for_one_release(&self) {
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+        while let Some(operation) = self.context.known()
+            && let Some((_, error)) = self.context.agents.find_mismatches(&operation).await.pop_first()
+        {
+            self.context.live.waits(&self.context.operation, &self.step.id, |_| error);
+            backoff.wait().await;
+        }
+    }
+
     /// Repeats the handshake until the agent responds, however long that takes.
     pub(super) async fn reach(&self) -> VerifiedAgent {
         let handshake = self.context.handshake();
@@ -141,9 +148,10 @@ impl StepTask {
         loop {
             match handshake.greet(&self.step.host, &self.step.agent, RecordWhen::Identity).await {
                 Ok(greeted) => return greeted,
-                Err(cause) => self.report_unreachable(&cause),
+                Err(error) => self.report_unreachable(&error.cause.to_string()),
             }
             backoff.wait().await;
+            self.wait_for_one_release().await;
         }
     }
 
@@ -265,7 +273,6 @@ impl StepTask {
                     let agent = AgentIdentity { journal, incarnation, generation: event.generation };
                     return Ok((finished, agent));
                 }
-                // A kind of event that only a newer agent knows: ignore it.
                 None => {}
             }
         }
@@ -328,6 +335,9 @@ impl StepTask {
 
     fn report_unreachable(&self, cause: &str) {
         let (host, address, operation) = (&self.step.host, &self.step.agent, &self.context.operation);
+        if let Some(error) = self.context.agents.mismatch(host) {
+            return self.context.live.waits(operation, &self.step.id, |_| error);
+        }
         let code = match self.verb {
             Verb::Undo => Code::CleanupAgentUnreachable,
             Verb::Do if self.is_finishing() => unreachable_code(cause),
@@ -355,16 +365,12 @@ impl StepTask {
     }
 
     fn refusal(&self, error: Diagnostic) -> Diagnostic {
-        let code = specific(Occasion::Step(&self.step.id), &error);
-        let code = code.filter(|code| *code == Code::IncompatibleRequest).unwrap_or(Code::StepRefused);
+        let code =
+            if error.is(Code::IncompatibleRequest) { Code::IncompatibleRequest } else { Code::StepRefused };
         error
             .with_code(code)
             .context(format!("the agent on host \"{}\" refused step \"{}\"", self.step.host, self.step.id))
-            .with_hint(format!(
-                "If no other fix is given, install the same pgleap version on the agent and the coordinators. \
-                 Then run \"pgleap retry {}\".",
-                self.context.operation
-            ))
+            .with_hint(format!("Fix the cause, and then run \"pgleap retry {}\".", self.context.operation))
     }
 
     /// The error when the agent knows newer fencing tokens than the log ever issued.

@@ -202,7 +202,6 @@ async fn failure_stops_the_operation_and_retry_resumes_it() {
     let operation = coordinator.operation();
     let stop = stopped(&operation).unwrap();
     assert_eq!(stop.reason.text(), "disk full on h1; make room");
-    assert!(stop.reason.diagnostic().is_legacy(), "the fake agent reports as a released one does");
     assert_eq!(stop.evidence, ["FATAL:  it broke"]);
     assert_eq!(stop.step.as_deref(), Some("s.b/n1"));
     assert_eq!(operation.steps["s.c"].state, StepState::Pending);
@@ -306,7 +305,10 @@ async fn step_unknown_to_the_agent_fails_clearly() {
     let operation = coordinator.operation();
     let reason = &stopped(&operation).unwrap().reason;
     assert!(reason.is(Code::StepRefused), "{reason}");
-    assert!(["\"h1\"", "\"s.a\"", "update"].iter().all(|fact| reason.text().contains(fact)), "{reason}");
+    assert!(
+        ["\"h1\"", "\"s.a\"", "unknown step"].iter().all(|fact| reason.text().contains(fact)),
+        "{reason}"
+    );
 }
 
 #[tokio::test]

@@ -156,8 +156,7 @@ impl WatchTask {
             half_open = self.open_databases(writer, &observations, &half_open).await;
             let disturbances = observations.iter().filter_map(|Observation { side, at, reply }| {
                 let leader = self.topology.leader(*side).what.name == at.what.name;
-                let is_logged = reply.adopts_failovers || *side == Side::Old && known.plan.may_survive();
-                let timeline = if is_logged { known.timeline(*side) } else { 0 };
+                let timeline = known.timeline(*side);
                 let local_writes = || {
                     let cluster = service::cluster_of(&self.context.operation);
                     let node = Node { port: self.topology.port(&at.what, writer), ..at.what.clone() };

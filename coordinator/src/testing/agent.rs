@@ -4,12 +4,13 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use pgleap_common::protocol::Release;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{
-    AgentIdentity, CompareRequest, Definition, DefinitionsReply, DefinitionsRequest, Failed, FencingToken,
-    Finished, InspectReply, InspectRequest, LagReply, NodeFacts, OfferRequest, StepEvent, StepRequest, Verb,
-    definitions_request, finished,
+    AgentIdentity, CompareRequest, Definition, DefinitionsReply, DefinitionsRequest, FencingToken, Finished,
+    InspectReply, InspectRequest, LagReply, NodeFacts, OfferRequest, StepEvent, StepRequest, Verb,
+    definitions_request,
 };
 use pgleap_proto::step::{Action, TableDifference, ValidatedOutput, output};
 use pgleap_proto::traffic::{self, ObserveReply, ObserveRequest};
@@ -18,7 +19,8 @@ use tokio::sync::watch;
 use tonic::{Request, Status};
 
 use super::service::{
-    Backend, PendingOutcome, SwitchoverCall, finished_event, log_event, progress_event, router, stale_token,
+    Backend, PendingOutcome, SwitchoverCall, finished_event, log_event, progress_event, router_of,
+    stale_token,
 };
 use super::steps::{StepJournal, blocked, done, done_with, failed, token_of};
 use super::traffic::TrafficScript;
@@ -27,7 +29,7 @@ use super::traffic::TrafficScript;
 #[derive(Debug, Clone)]
 pub enum Behaviour {
     Fail(&'static str),
-    /// Fails when the sender sends true, and reports only a text, as released agents do.
+    /// Fails when the sender sends true.
     FailAfter(watch::Receiver<bool>, &'static str),
     Block(&'static str),
     /// Runs until the sender sends true.
@@ -50,6 +52,8 @@ pub struct Call {
 #[derive(Default)]
 struct Inner {
     host: String,
+    /// None: the current one.
+    release: watch::Sender<Option<Release>>,
     /// Every identity that the journal has had. The last one is current.
     history: Mutex<Vec<AgentIdentity>>,
     handshakes: Mutex<usize>,
@@ -81,8 +85,33 @@ impl FakeAgent {
     /// Serves on a listener until the test ends. Returns the address.
     pub fn serve(&self, identity: &TlsIdentity, listener: TcpListener) -> SocketAddr {
         let address = listener.local_addr().unwrap();
-        tokio::spawn(router(self.clone()).serve_with_incoming(identity.incoming(listener)));
+        let listener = listener.into_std().unwrap();
+        let identity = identity.clone();
+        let agent = self.clone();
+        tokio::spawn(async move {
+            let mut installed = agent.0.release.subscribe();
+            loop {
+                let release = installed.borrow_and_update().clone().unwrap_or_else(Release::current);
+                let incoming =
+                    identity.incoming(TcpListener::from_std(listener.try_clone().unwrap()).unwrap());
+                let replaced = async { installed.changed().await.unwrap() };
+                router_of(release, agent.clone())
+                    .serve_with_incoming_shutdown(incoming, replaced)
+                    .await
+                    .unwrap();
+            }
+        });
         address
+    }
+
+    /// Closes the connections, and continues as an agent of another release.
+    pub fn run_other_release(&self) {
+        self.0.release.send_replace(Some(Release { version: "9.9.9".into(), protocol: 99 }));
+    }
+
+    /// Closes the connections, and continues as an agent of the coordinator's release.
+    pub fn update(&self) {
+        self.0.release.send_replace(None);
     }
 
     pub(super) fn traffic(&self) -> &TrafficScript {
@@ -99,9 +128,9 @@ impl FakeAgent {
         self.0.definitions.lock().unwrap().insert(state.into(), definitions);
     }
 
-    /// Fails every request for definitions from now on.
-    pub fn fails_definitions(&self, error: Status) {
-        *self.0.definitions_error.lock().unwrap() = Some(error);
+    /// Sets the error with which every request for definitions fails. None: they succeed.
+    pub fn fails_definitions(&self, error: Option<Status>) {
+        *self.0.definitions_error.lock().unwrap() = error;
     }
 
     /// Fails every comparison of rows from now on.
@@ -199,8 +228,7 @@ async fn run(behaviour: Option<Behaviour>, action: Option<Action>) -> Finished {
         Some(Behaviour::Fail(message)) => failed(message, evidence),
         Some(Behaviour::FailAfter(mut go, message)) => {
             let _ = go.wait_for(|go| *go).await;
-            let legacy = Failed { message: message.into(), evidence, diagnostic: None };
-            Finished { outcome: Some(finished::Outcome::Failed(legacy)) }
+            failed(message, evidence)
         }
         Some(Behaviour::Block(reason)) => blocked(reason),
         Some(Behaviour::Hold(mut go) | Behaviour::Break(mut go)) => {
@@ -238,7 +266,8 @@ impl Backend for FakeAgent {
         // Scripted facts about other nodes go to every caller.
         let nodes = found.collect::<Option<Vec<_>>>().filter(|nodes| !nodes.is_empty());
         let only_copies = request.only_copies.map(|_| Default::default());
-        Ok(InspectReply { nodes: nodes.unwrap_or(known.nodes), only_copies, ..known })
+        let neighbors = request.neighbors_of.map(|_| self.0.traffic.neighbors());
+        Ok(InspectReply { nodes: nodes.unwrap_or(known.nodes), only_copies, neighbors, ..known })
     }
 
     fn run_step(&self, request: StepRequest) -> Result<PendingOutcome, Status> {
@@ -258,7 +287,7 @@ impl Backend for FakeAgent {
             let behaviour =
                 self.0.script.lock().unwrap().get_mut(&request.step).and_then(VecDeque::pop_front);
             if matches!(behaviour, Some(Behaviour::Unknown)) {
-                let error = Diagnostic::unspecified("unknown step; update pgleap-agent");
+                let error = Diagnostic::unspecified("unknown step");
                 return Err(error.into_status(tonic::Code::InvalidArgument));
             }
             let breaks = matches!(behaviour, Some(Behaviour::Break(_)));

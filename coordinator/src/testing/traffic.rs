@@ -22,8 +22,6 @@ pub enum Answer {
     Fail(&'static str),
     /// Behaves as if the agent were unreachable.
     Away,
-    /// Behaves as an agent of a release without this call.
-    Older,
     /// Reports that these backends block a pause.
     Blocked(Vec<i32>),
     /// Succeeds and returns a note.
@@ -78,11 +76,6 @@ impl FakeAgent {
         self.traffic().observed.lock().unwrap().in_recovery = false;
     }
 
-    /// Makes this agent report that it can continue after any failover.
-    pub fn adopts_failovers(&self) {
-        self.traffic().observed.lock().unwrap().adopts_failovers = true;
-    }
-
     /// Makes every server of this host report that it accepts clients.
     pub fn let_in(&self) {
         self.traffic().observed.lock().unwrap().open = true;
@@ -120,21 +113,21 @@ impl FakeAgent {
 }
 
 impl TrafficScript {
-    pub(super) fn observe(&self, healthy: ObserveReply) -> ObserveReply {
-        let ObserveReply {
-            in_recovery, open, fenced, writer, wal, apply, comparisons, adopts_failovers, ..
-        } = self.observed.lock().unwrap().clone();
-        ObserveReply {
-            in_recovery,
-            open,
-            fenced,
-            writer,
-            wal,
-            apply,
-            comparisons,
-            adopts_failovers,
-            ..healthy
+    /// A standby streams from its primary, and a primary has that standby.
+    pub(super) fn neighbors(&self) -> Neighbors {
+        let name = "standby".to_owned();
+        if self.observed.lock().unwrap().in_recovery {
+            Neighbors { receiver_name: name, ..Neighbors::default() }
+        } else {
+            let receiver = WalReceiver { application: name, ..WalReceiver::default() };
+            Neighbors { receivers: vec![receiver], ..Neighbors::default() }
         }
+    }
+
+    pub(super) fn observe(&self, healthy: ObserveReply) -> ObserveReply {
+        let ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, .. } =
+            self.observed.lock().unwrap().clone();
+        ObserveReply { in_recovery, open, fenced, writer, wal, apply, comparisons, ..healthy }
     }
 
     pub(super) async fn handle(
@@ -173,7 +166,6 @@ impl TrafficScript {
                 return Err(Status::with_details(status.code(), text, status.details().to_vec().into()));
             }
             Some(Answer::Away) => return Err(Status::unavailable("connection refused")),
-            Some(Answer::Older) => return Err(Status::unimplemented("")),
             Some(Answer::Hold(mut go)) => {
                 let _ = go.wait_for(|go| *go).await;
                 fill_reply(call, None);
@@ -221,9 +213,7 @@ fn fill_reply(call: &mut SwitchoverCall, answer: Option<Answer>) {
             reply.notes = notes;
             reply.sequences = vec![SequenceState { name: "s".into(), ..SequenceState::default() }];
         }
-        (C::InUse(request, reply), Some(Answer::Blocked(pids))) => {
-            (reply.pids, reply.includes_idle) = (pids, request.include_idle)
-        }
+        (C::InUse(_, reply), Some(Answer::Blocked(pids))) => reply.pids = pids,
         (C::TerminateIdle(_, reply), _) => reply.terminated = 500,
         (C::Pause(_, reply), Some(Answer::Blocked(blocking_pids))) => {
             *reply = PauseReply { blocking_pids, reason: "in use".into(), ..PauseReply::default() };
@@ -235,7 +225,6 @@ fn fill_reply(call: &mut SwitchoverCall, answer: Option<Answer>) {
         (C::Settle(_, reply), _) => {
             reply.positions = vec![SlotAt { database: "app".into(), slot: "slot".into(), lsn: 900 }];
         }
-        (C::Abort(request, reply), _) => reply.unopened = request.unopened,
         (C::Blockers(request, reply), _) => reply.blockers.extend(request.pids.iter().map(|pid| Blocker {
             pid: *pid,
             database: "app".into(),

@@ -36,8 +36,7 @@ impl Action {
 
     /// The actions that the status recommends for this operation, with the final ones last.
     pub fn offered(status: &OperationStatus) -> Vec<Action> {
-        let now = split_next(&status.next).filter(|(remark, _)| !remark.starts_with("then "));
-        let commands = now.filter_map(|(_, command)| {
+        let commands = split_next(&status.next).filter_map(|(_, command)| {
             let mut words = command.split(' ').skip(1);
             let (verb, name) = (words.next()?, words.next()?);
             Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
@@ -188,7 +187,7 @@ mod tests {
         );
         assert_eq!(offered("running", "pgleap watch shop-1"), [Action::Hold, Action::Cancel]);
         assert_eq!(offered("queued", "pgleap proceed rollout-7"), []);
-        let in_order = "pgleap cancel shop   (then free disk space, and: pgleap start shop)";
+        let in_order = "pgleap cancel shop   (then free disk space, and start again)";
         assert_eq!(offered("stopped", in_order), [Action::Cancel]);
         let resync = "pgleap resync shop --tables 'a   (pgleap finish shop b'   (after fixing the cause)";
         assert_eq!(offered("waiting", resync), [Action::Resync]);

@@ -62,9 +62,7 @@ impl Report {
         };
         let results = [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM][..], &observations::VERBS].concat();
         let commands = entries.iter().filter(|entry| !results.contains(&entry.note.verb.as_str()));
-        let accepts = |event: &Event| {
-            event.kind == "abandoned" || event.kind == "switchover" && event.message.contains("; accepted: ")
-        };
+        let accepts = |event: &Event| event.kind == "abandoned" || !event.accepted.is_empty();
 
         let mut summary = vec![
             ("Operation", operation.id.clone()),
@@ -177,12 +175,11 @@ fn pauses(operation: &Operation) -> impl Iterator<Item = Line> {
 
 /// Omits the pause if [`pauses`] has it, which has only the latest switchovers.
 fn without_pause(operation: &Operation, event: &Event) -> String {
-    let text = sentence(operation, event);
-    match text.split_once(';') {
-        Some((result, _)) if event.kind == "switched" && pauses(operation).any(|line| line.0 == event.at) => {
-            format!("{result}.")
-        }
-        _ => text,
+    let mut switchovers =
+        operation.traffic.last.iter().chain(operation.traffic.earlier.iter().map(AsRef::as_ref));
+    match switchovers.find(|one| event.kind == "switched" && one.at == event.at) {
+        Some(switchover) => format!("Writes go to the {} cluster.", switchover.to),
+        None => sentence(operation, event),
     }
 }
 

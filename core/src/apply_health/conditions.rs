@@ -11,12 +11,14 @@ const WAIT: &str = "Wait until it has completed.";
 /// A switchover and the repair of a gap need a moment in which no table is being copied.
 pub const WAIT_FOR_TABLES: &str = "Wait until it has completed. If tables are created faster than they are copied, suspend the application's DDL.";
 
-/// The severity decides what the condition blocks, also if its code is of a later release.
+/// The severity decides what the condition blocks.
 pub fn of_condition(follower: Follower<'_>, condition: &Condition) -> Problem {
     let code = condition.code.parse().unwrap_or(Code::ReplicationUnhealthy);
     let kind = match (Severity::try_from(condition.severity).unwrap_or(Severity::Error), code) {
         (_, Code::ReplicationGap) => Kind::Gap,
         (_, Code::MaintenanceInProgress) => Kind::Maintenance,
+        (Severity::Error, Code::MigrationDelayed) => Kind::MigrationFailed,
+        (_, Code::MigrationDelayed) => Kind::Migrating,
         (Severity::Error, _) => Kind::Ddl,
         (Severity::Waiting, _) => Kind::DdlRunning,
         (Severity::Notice, Code::ResyncInProgress) => Kind::Comparing,

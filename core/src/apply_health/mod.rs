@@ -32,11 +32,10 @@ pub const NO_QUORUM: &str = "no-quorum";
 /// restored after five seconds (`wal_retrieve_retry_interval`).
 const CERTAIN_FAILURES: u64 = 2;
 const CERTAIN_MS: u64 = 6_000;
-/// An apply worker stops with such an error until the agent has folded the streams, built an index or fetched the DDL of
-/// a gap. That is a failure only if it lasts.
-const OWN_WAITS: [&str; 3] =
-    ["is waiting until the streams", "is waiting for an index build", "is waiting for the DDL of a gap"];
-/// The same after a restart of the server, until the agent has checked the position and restored the password file.
+/// An apply worker stops with an error that has this code in its message until the agent has folded the streams, built
+/// an index or fetched the DDL of a gap. That is a failure only if it lasts. The server log often lacks the SQLSTATE.
+const OWN_WAIT: Code = Code::SubscriberLagging;
+/// libpq's error does the same after a restart of the server, until the agent has checked the position and restored the password file.
 const PERMIT_WAIT: &str = "fe_sendauth: no password supplied";
 const OWN_WAIT_MS: u64 = 45_000;
 /// The heartbeat is written once a second, and agents poll twice a second. So a change that is applied
@@ -72,6 +71,10 @@ pub enum Kind {
     Gap,
     /// The slot from which the other cluster would replicate after a switchover is missing.
     NoIdleSlot,
+    /// An agent is migrating the installed SQL.
+    Migrating,
+    /// An attempt to migrate it has failed.
+    MigrationFailed,
 }
 
 /// One replication problem in one database.
@@ -126,6 +129,8 @@ impl Kind {
             Kind::Hazard => "hazard",
             Kind::Gap => "gap",
             Kind::NoIdleSlot => "no-idle-slot",
+            Kind::Migrating => "migrating",
+            Kind::MigrationFailed => "migration-failed",
         }
     }
 
@@ -139,7 +144,9 @@ impl Kind {
             | Kind::Hazard
             | Kind::Gap
             | Kind::Maintenance
-            | Kind::NoIdleSlot => None,
+            | Kind::NoIdleSlot
+            | Kind::Migrating
+            | Kind::MigrationFailed => None,
             Kind::Slow => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
             Kind::Ddl | Kind::DdlRunning => Some(DDL),
@@ -161,6 +168,7 @@ impl Problem {
             Kind::Slow
                 | Kind::DdlRunning
                 | Kind::Maintenance
+                | Kind::Migrating
                 | Kind::Setting
                 | Kind::Comparing
                 | Kind::Hazard
@@ -211,7 +219,7 @@ pub fn time_to_apply(traffic: &TrafficSpec) -> Duration {
 /// All problems, by database. `max_age`: how old the newest applied write may be.
 pub fn problems(follower: Follower<'_>, observation: &ObserveReply, max_age: Duration) -> Vec<Problem> {
     let applied = observation.apply.iter().flat_map(|state| of_database(follower, state, max_age));
-    let conditions = observation.all_conditions();
+    let conditions = &observation.conditions;
     let has_gap = |database: &str| {
         conditions.iter().any(|one| one.is(Code::ReplicationGap) && one.database == database)
     };
@@ -270,7 +278,7 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let hint = format!("Fix the cause, and then run on {name}, in database \"{database}\": {enable};");
         found.push(problem(Kind::Disabled, Code::ReplicationDisabled, message, log_lines().collect(), hint));
     } else if (1..OWN_WAIT_MS).contains(&state.failing_ms)
-        && OWN_WAITS.iter().chain([&PERMIT_WAIT]).any(|wait| reason.contains(wait))
+        && (reason.contains(&OWN_WAIT.to_string()) || reason.contains(PERMIT_WAIT))
     {
         let action =
             if reason.contains(PERMIT_WAIT) { "reconnecting to" } else { "preparing to apply DDL of" };
@@ -327,10 +335,10 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
 /// Lets a session change a table on the subscriber.
 const WRITABLE: &str = "SET default_transaction_read_only = off; SET session_replication_role = replica";
 
-/// Markers in the errors that `apply.sql` raises, in every release and server language: the prefix of the
-/// message, and the texts around the name of a table that can be resynchronized.
+/// Markers in the errors that `apply.sql` raises, in every server language: the prefix of the message, and the command
+/// that ends the hint if a table can be resynchronized.
 const REPLAY_PREFIX: &str = "pgleap: ";
-const REPLAY_TABLE: (&str, &str) = ("Or resynchronize table ", ": pgleap resync");
+const REPLAY_RESYNC: &str = "pgleap resync CLUSTER --tables ";
 /// Precedes the statement's id in their hint, which the status replaces with its own.
 const REPLAY_ID: &str = ".by_hand VALUES ('";
 
@@ -427,9 +435,7 @@ fn failure_hint(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Str
     let table = match cause {
         // The context of these errors names pgleap's own table as the target relation.
         Cause::Replay => {
-            let mut lines = state.error.iter();
-            let table = lines.find_map(|line| line.split_once(REPLAY_TABLE.0)?.1.split_once(REPLAY_TABLE.1));
-            table.map_or("", |(table, _)| table)
+            state.error.iter().find_map(|line| line.split_once(REPLAY_RESYNC)).map_or("", |(_, table)| table)
         }
         Cause::Schema { .. } => "",
         _ => &state.table,

@@ -1,7 +1,8 @@
 //! Which problems of a subscriber are reported, and which the operator can accept.
 
-use pgleap_common::statements::ddl::{COMPARE, GAP, LOST, RESYNC};
-use pgleap_proto::traffic::{ApplyConflict, Condition, LeftDdl};
+use pgleap_common::statements::ddl::{COMPARE, GAP, RESYNC};
+use pgleap_proto::traffic::condition::Severity;
+use pgleap_proto::traffic::{ApplyConflict, Condition};
 
 use super::*;
 
@@ -159,19 +160,28 @@ fn resync_command_is_quoted_for_a_shell() {
     let duplicate =
         ApplyState { table: "public.my table".into(), ..failing(&["ERROR: duplicate key value"]) };
     let replay =
-        failing(&["ERROR: pgleap: this ALTER TABLE …", "HINT: … Or resynchronize table a.b: pgleap resync."]);
+        failing(&["ERROR: pgleap: this ALTER TABLE …", "HINT: … Or run: pgleap resync CLUSTER --tables a.b"]);
     for (state, table) in [(duplicate, "'public.my table'"), (replay, "a.b")] {
         let hint = evaluate(Side::New, state).remove(0).hint;
         assert!(hint.contains(&format!("\"pgleap resync shop --database shop --tables {table}\"")), "{hint}");
     }
 }
 
+fn of_conditions(side: Side, conditions: Vec<Condition>) -> Vec<Problem> {
+    let observation = ObserveReply { conditions, ..ObserveReply::default() };
+    problems(Follower { cluster: "shop", side, node: &Node::default() }, &observation, MAX_AGE)
+}
+
+fn in_progress(database: &str, command: &str) -> Condition {
+    Condition::of_command(database, command, String::new(), String::new(), true)
+}
+
 #[test]
 fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
-    let ddl = [("shop", COMPARE), ("shop", GAP), ("blog", COMPARE), ("blog", "SLOT")]
-        .map(|(database, tag)| LeftDdl { database: database.into(), tag: tag.into(), ..LeftDdl::default() });
-    let (node, observation) = (Node::default(), ObserveReply { ddl: ddl.into(), ..ObserveReply::default() });
-    let found = problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
+    let slot = Condition::notice(Code::IdleSlotRecreated, "blog", String::new());
+    let conditions =
+        vec![in_progress("shop", COMPARE), in_progress("shop", GAP), in_progress("blog", COMPARE), slot];
+    let found = of_conditions(Side::New, conditions);
     let [gap, comparison, slot] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!((gap.kind, gap.code), (Kind::Gap, Code::ReplicationGap));
     assert!(gap.certain && gap.needs_attention() && gap.blocker().accept.is_empty());
@@ -181,24 +191,33 @@ fn gap_cannot_be_accepted_and_hides_the_comparisons_of_its_database() {
 }
 
 #[test]
+fn pending_migration_cannot_be_accepted_and_needs_attention_if_it_fails() {
+    for severity in [Severity::Waiting, Severity::Error] {
+        let notice = Condition::notice(Code::MigrationDelayed, "shop", String::new());
+        let found =
+            of_conditions(Side::New, vec![Condition { severity: severity.into(), ..notice }]).remove(0);
+        assert!(
+            found.blocker().accept.is_empty() && !found.is_accepted(&[DDL.into(), LAG.into()]),
+            "{found:?}"
+        );
+        assert_eq!(found.needs_attention(), severity == Severity::Error);
+    }
+}
+
+#[test]
 fn wait_for_copies_says_how_to_end_it() {
     for tag in [GAP, RESYNC] {
-        let ddl = vec![LeftDdl { tag: tag.into(), ..LeftDdl::default() }];
-        let (node, observation) = (&Node::default(), ObserveReply { ddl, ..ObserveReply::default() });
-        let found = problems(Follower { cluster: "shop", side: Side::Old, node }, &observation, MAX_AGE);
+        let found = of_conditions(Side::Old, vec![in_progress("shop", tag)]);
         assert!(found[0].hint.contains("suspend the application's DDL"), "{tag}");
     }
 }
 
 #[test]
 fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
-    let ddl = [("CREATE VIEW", LOST), ("REPAIRED", "resynchronized public.t")].map(|(tag, reason)| LeftDdl {
-        tag: tag.into(),
-        reason: reason.into(),
-        ..LeftDdl::default()
-    });
-    let (node, observation) = (Node::default(), ObserveReply { ddl: ddl.into(), ..ObserveReply::default() });
-    let found = problems(Follower { cluster: "shop", side: Side::New, node: &node }, &observation, MAX_AGE);
+    let notice = |code| Condition::notice(code, "shop", String::new());
+    let lost = Condition { severity: Severity::Error.into(), ..notice(Code::DdlLostInFailover) };
+    let repaired = Condition { cause: "resynchronized public.t".into(), ..notice(Code::GapRepaired) };
+    let found = of_conditions(Side::New, vec![lost, repaired]);
     let [lost, repaired] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!((lost.code, repaired.code), (Code::DdlLostInFailover, Code::GapRepaired));
     assert!(lost.certain && lost.needs_attention() && !lost.is_accepted(&[]));
@@ -207,29 +226,19 @@ fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
 }
 
 #[test]
-fn failed_resynchronization_needs_attention_with_an_agent_of_any_release() {
+fn failed_resynchronization_needs_attention() {
     let failed = Condition::of_command("shop", RESYNC, "public.t".into(), "failed: disk full".into(), true);
-    for observation in [
-        ObserveReply { ddl: vec![failed.released("pgleap_a")], ..ObserveReply::default() },
-        ObserveReply { conditions: vec![failed], ..ObserveReply::default() },
-    ] {
-        let follower = Follower { cluster: "shop", side: Side::New, node: &Node::default() };
-        let found = problems(follower, &observation, MAX_AGE).remove(0);
-        assert!(found.blocker().accept.is_empty() && !found.message.contains("failed:"), "{found:?}");
-        assert!(
-            found.code == Code::TableResyncFailed && found.certain && found.needs_attention(),
-            "{found:?}"
-        );
-    }
+    let found = of_conditions(Side::New, vec![failed]).remove(0);
+    assert!(found.blocker().accept.is_empty() && !found.message.contains("failed:"), "{found:?}");
+    assert!(found.code == Code::TableResyncFailed && found.certain && found.needs_attention(), "{found:?}");
 }
 
 #[test]
 fn worker_that_waits_for_the_agent_needs_attention_only_if_that_lasts() {
     for error in [
-        "ERROR: pgleap: this change is waiting until the streams have been folded into one",
+        "ERROR: pgleap: any wording  [PGL-3108]",
         "ERROR: could not connect to the publisher: fe_sendauth: no password supplied",
-        "ERROR: pgleap: CREATE TABLE is waiting for the DDL of a gap in replication",
-        "ERROR: pgleap: ALTER TABLE is waiting for an index build: index \"i\" does not exist",
+        "ERROR: pgleap: ALTER TABLE is waiting for an index build  [PGL-3108]: index \"i\" does not exist",
     ] {
         for (failing_ms, kind) in [(7_000, Kind::Slow), (OWN_WAIT_MS, Kind::Failing)] {
             assert_eq!(evaluate(Side::New, ApplyState { failing_ms, ..failing(&[error]) })[0].kind, kind);

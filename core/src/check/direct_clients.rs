@@ -73,7 +73,7 @@ impl fmt::Display for Group {
 }
 
 /// Counts the client sessions that belong to no pooler or logical consumer, by group. None: a pooler cannot list
-/// its sessions, because it is a hook, is unreachable, or has an older agent.
+/// its sessions, because it is a hook or is unreachable.
 pub fn direct_clients(
     server: &ServerFacts,
     poolers: &[PoolerFacts],
@@ -168,7 +168,7 @@ mod tests {
         );
         let hook = PoolerFacts { unknown: "a hook".into(), ..pooler.clone() };
         assert_eq!(direct_clients(&server, &[hook], 1), None);
-        assert_eq!(direct_clients(&server, &[], 1), None, "an older agent");
+        assert_eq!(direct_clients(&server, &[], 1), None, "an unreachable pooler");
         assert_eq!(direct_clients(&server, &[], 0).map(|found| found.values().sum::<usize>()), Some(5));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{
     DatabaseFacts, HostFacts, InspectReply, InspectRequest, NodeFacts, NodeQuery, PatroniSeed, ServerFacts,
 };
@@ -19,6 +20,9 @@ pub struct Facts {
     pub replies: BTreeMap<String, InspectReply>,
     /// Host name -> why its agent is unreachable.
     pub unreachable: BTreeMap<String, String>,
+    /// Of those hosts, the ones whose agent is of another release, with that error.
+    #[serde(default)]
+    pub mismatches: BTreeMap<String, Diagnostic>,
     /// How the poolers log in to the old primary, and would to the new one.
     #[serde(default)]
     pub logins: Logins,
@@ -234,13 +238,7 @@ impl<'a> View<'a> {
         leader.is_some_and(|facts| !facts.scope.is_empty() && Some(facts.scope.as_str()) == scope)
     }
 
-    /// The hosts whose agents would take a remote node of the cluster for a local one.
-    pub fn outdated_agents(&self) -> impl Iterator<Item = &String> {
-        let replies = self.facts.replies.iter().filter(|_| self.cluster.old.is_remote());
-        replies.filter(|(_, reply)| !reply.knows_remote_nodes).map(|(host, _)| host)
-    }
-
-    /// What the provider says about a snapshot. None: the agent is unreachable, or of an earlier release.
+    /// What the provider says about a snapshot. None: the agent is unreachable.
     pub fn snapshot(&self) -> Option<&'a SnapshotFacts> {
         self.facts.replies.get(&self.cluster.new_leader()?.host)?.snapshot.as_ref()
     }

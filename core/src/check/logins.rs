@@ -86,8 +86,7 @@ impl Logins {
                 "some pooler logins were not checked, because there is no information about {}",
                 unknown.join(", ")
             ),
-            hint: "Make sure that the pooler is reachable and that the agents run this release. See the agent logs for details."
-                .to_owned(),
+            hint: "Make sure that the pooler is reachable. See the agent logs for details.".to_owned(),
         })
     }
 

@@ -76,7 +76,6 @@ pub fn of(cluster: ClusterSpec) -> Case {
                 host: Some(host_facts),
                 nodes,
                 poolers,
-                knows_remote_nodes: true,
                 snapshot: request.instances.map(|instances| pgleap_proto::snapshot::SnapshotFacts {
                     source_id: "db-SOURCE".into(),
                     engine_version: format!("{}.2", instances.new_major),
@@ -120,6 +119,7 @@ fn node(cluster: &ClusterSpec, query: &NodeQuery) -> NodeFacts {
         name: node.name.clone(),
         binaries: Some(binaries(node)),
         data_dir: Some(directory(&node.data_dir)),
+        pg_wal: query.measure_writes.then(|| directory(&format!("{}/pg_wal", node.data_dir))),
         tablespace_dirs: node.tablespaces.iter().map(|map| directory(&map.to)).collect(),
         control: (!query.expect_absent).then(|| ControlData {
             system_identifier: SYSTEM,
@@ -229,6 +229,7 @@ fn server(cluster: &ClusterSpec, node: &Node) -> ServerFacts {
         standbys: if is_leader { others.map(standby).collect() } else { Vec::new() },
         size_bytes: 100 * GIB,
         write_rate: is_leader.then(Default::default),
+        neighbors: Some(Default::default()),
         ..ServerFacts::default()
     }
 }
@@ -301,6 +302,7 @@ impl Case {
             });
             self.server(index).patroni_sessions = vec![PatroniSession {
                 user: self.cluster.old.superuser.clone(),
+                let_in: true,
                 ..PatroniSession::default()
             }];
         }

@@ -1,7 +1,6 @@
 //! Chooses the code to show for an error, and explains each code. `catalogue.toml` has the explanations.
 //!
-//! An error gets its [`Code`] where it is raised. Records and agents of releases 66cae84 and d7a66c2 have only
-//! a text, which is matched against the catalogue's `texts`.
+//! An error gets its [`Code`] where it is raised.
 
 #[cfg(test)]
 mod runbook;
@@ -71,8 +70,11 @@ pub struct Entry {
     pub steps: Vec<String>,
     /// It applies only to these commands.
     verbs: Vec<String>,
-    /// Its messages in earlier releases. `…` matches any text, and `|` is ignored.
-    texts: Vec<String>,
+    /// With `checks`: it applies only to what is raised with this code, also by a step. Otherwise it is the code of
+    /// all other findings of those checks, and of nothing else.
+    specific: bool,
+    /// Nothing raises it any more, but records may have it.
+    retired: bool,
     /// For a step: the checks that predict the error.
     #[serde(rename = "asked")]
     predicted_by: Vec<String>,
@@ -104,8 +106,8 @@ pub fn entries() -> impl Iterator<Item = (&'static Table, &'static Entry)> {
 /// The code to show for a diagnostic: [`specific`], or else the general code of the occasion. Empty if the
 /// message is empty.
 pub fn shown(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> String {
-    if !diagnostic.is_legacy() && !diagnostic.is_unspecified() && diagnostic.code().is_none() {
-        // From a later version.
+    if !diagnostic.is_unspecified() && diagnostic.code().is_none() {
+        // The command line may not know every code of the coordinator.
         return diagnostic.code.clone();
     }
     let general = || best(occasion, |entry| entry.is_general().then_some(0));
@@ -114,13 +116,8 @@ pub fn shown(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> String {
 }
 
 /// The code with which a diagnostic was raised, or the one that replaces it on this occasion. `None` if it
-/// has no code that applies. Only the messages of earlier releases are matched by their text.
+/// has no code that applies.
 pub fn specific(occasion: Occasion<'_>, diagnostic: &Diagnostic) -> Option<Code> {
-    if diagnostic.is_legacy() {
-        // Further lines are evidence, or other messages.
-        let message = diagnostic.message.lines().next()?.replace('`', "");
-        return best(occasion, |entry| entry.match_length(&message));
-    }
     let code = diagnostic.code()?;
     best(occasion, |entry| {
         if entry.replaces.contains(&code) { Some(0) } else { (entry.code == code.to_string()).then_some(1) }
@@ -143,16 +140,6 @@ fn best(occasion: Occasion<'_>, score: impl Fn(&Entry) -> Option<usize>) -> Opti
         Some(((own, !entry.steps.is_empty(), score(entry)?, !entry.verbs.is_empty()), entry))
     });
     ranked.max_by_key(|(rank, _)| *rank)?.1.code.parse().ok()
-}
-
-/// The rest of `message` after `words`. A leading or trailing space matches any word boundary.
-fn after<'m>(message: &'m str, words: &str) -> Option<&'m str> {
-    message.match_indices(words.trim()).find_map(|(at, found)| {
-        let (before, rest) = (message.get(..at)?, message.get(at + found.len()..)?);
-        let within = words.starts_with(' ') && before.ends_with(char::is_alphanumeric)
-            || words.ends_with(' ') && rest.starts_with(char::is_alphanumeric);
-        (found.is_empty() || !within).then_some(rest)
-    })
 }
 
 fn has(names: &[String], name: &str) -> bool {
@@ -195,31 +182,17 @@ fn anchor(heading: &str) -> String {
 impl Entry {
     /// Whether it is the code for everything that has no other on its occasion.
     fn is_general(&self) -> bool {
-        self.general || self.texts.is_empty() && !self.checks.is_empty()
+        self.general || self.is_only_for_checks()
     }
 
-    /// Its messages in earlier releases.
-    pub fn texts(&self) -> impl Iterator<Item = String> {
-        self.texts.iter().map(|text| text.replace('|', ""))
-    }
-
-    /// The length of the longest match of its texts in a message. None: no text matches.
-    pub fn match_length(&self, message: &str) -> Option<usize> {
-        let fits = |text: String| {
-            let (mut rest, mut length) = (message, 0);
-            for words in text.split('…') {
-                rest = after(rest, words)?;
-                length += words.trim().len();
-            }
-            Some(length)
-        };
-        self.texts().filter_map(fits).max()
+    fn is_only_for_checks(&self) -> bool {
+        !self.specific && !self.checks.is_empty()
     }
 
     fn applies_to(&self, occasion: Occasion<'_>) -> bool {
         match occasion {
             Occasion::Check(check) => has(&self.checks, check),
-            _ if self.texts.is_empty() && !self.checks.is_empty() => false,
+            _ if self.is_only_for_checks() => false,
             Occasion::Command(command) => {
                 self.steps.is_empty() && (self.verbs.is_empty() || has(&self.verbs, command))
             }

@@ -47,11 +47,6 @@ fn no_hint_is_only_a_link() {
     assert!(bare.is_empty(), "{bare:?}");
 }
 
-/// The code that an earlier release's message is shown with.
-fn code(occasion: Occasion<'_>, message: &str) -> String {
-    shown(occasion, &Diagnostic::or_text(None, message))
-}
-
 #[test]
 fn catalogue_explains_exactly_the_codes_of_the_enum() {
     let explained: Vec<Code> = entries().map(|(_, entry)| entry.code.parse().unwrap()).collect();
@@ -66,7 +61,7 @@ fn every_specific_code_is_raised() {
     let name = |rest: &str| rest.chars().take_while(char::is_ascii_alphanumeric).collect::<String>();
     let raised: BTreeSet<String> = all.split("Code::").skip(1).map(name).collect();
     let missing: Vec<Code> = entries()
-        .filter(|(_, entry)| !entry.is_general() && entry.replaces.is_empty())
+        .filter(|(_, entry)| !entry.is_general() && !entry.retired && entry.replaces.is_empty())
         .map(|(_, entry)| entry.code.parse().unwrap())
         .filter(|code| !raised.contains(&format!("{code:?}")))
         .collect();
@@ -86,7 +81,7 @@ fn typed_code_does_not_depend_on_wording() {
 }
 
 #[test]
-fn released_texts_match_their_own_codes() {
+fn every_code_is_shown_on_an_occasion_of_its_table() {
     let mut hidden = Vec::new();
     for (table, entry) in entries() {
         let first = |names: &'static [String]| names.first().map_or("", String::as_str);
@@ -97,46 +92,24 @@ fn released_texts_match_their_own_codes() {
         ];
         let all =
             [Occasion::Ending, Occasion::Operation, Occasion::Attempt, Occasion::Undoing, Occasion::Decided];
-        for text in entry.texts().chain(entry.is_general().then(|| "unknown message".to_owned())) {
-            let own = named.iter().chain(&all).filter(|occasion| has(&table.on, occasion.name()));
-            let found: Vec<String> = own.map(|occasion| code(*occasion, &text)).collect();
-            if !found.contains(&entry.code) {
-                hidden.push(format!("{} {text}: {found:?}", entry.code));
-            }
+        let mut error = Diagnostic::unspecified("any message");
+        if !entry.is_general() {
+            error.code.clone_from(&entry.code);
+        }
+        let own = named.iter().chain(&all).filter(|occasion| has(&table.on, occasion.name()));
+        let found: Vec<String> = own.map(|occasion| shown(*occasion, &error)).collect();
+        if !found.contains(&entry.code) {
+            hidden.push(format!("{}: {found:?}", entry.code));
         }
     }
     assert!(hidden.is_empty(), "{hidden:#?}");
-}
-
-#[test]
-fn occasion_selects_among_equal_released_texts() {
-    let unreachable = "agent of host db1 at 10.0.0.1:7432 does not answer since 03:00: connection refused";
-    assert_eq!(code(Occasion::Step("seed.clone_node/n1"), unreachable), "PGL-2001");
-    assert_eq!(code(Occasion::Attempt, unreachable), "PGL-4205");
-    assert_eq!(
-        code(Occasion::Ending, &format!("{unreachable}; if it never comes back: pgleap abandon a-1 db1")),
-        "PGL-5001"
-    );
-    assert_eq!(
-        specific(Occasion::Operation, &Diagnostic::or_text(None, "burn-in: every step is done")),
-        None
-    );
-    assert_eq!(
-        code(Occasion::Command("fleet"), "f.toml:3:1: the operation of host a is there twice; drop one"),
-        "PGL-1103"
-    );
-    assert_eq!(
-        code(Occasion::Command("cancel"), "operation a-1 has this"),
-        "PGL-8016",
-        "only whole words count"
-    );
-    assert_eq!(code(Occasion::Attempt, ""), "");
+    assert_eq!(shown(Occasion::Attempt, &Diagnostic::unspecified("")), "");
 }
 
 #[test]
 fn each_check_has_a_code() {
     for name in CHECKS.iter().map(|check| check.name).chain([NOT_CHECKED, REHEARSAL]) {
-        assert_ne!(code(Occasion::Check(name), "unknown message"), "", "{name}");
+        assert_ne!(shown(Occasion::Check(name), &Diagnostic::unspecified("any message")), "", "{name}");
     }
 }
 

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::Difference;
 
-/// The beginning of every such value. Older coordinators keep these values in their log and ignore them.
+/// The beginning of every such value.
 pub const PREFIX: &str = "ddl:";
 /// Longest name in a value, in characters.
 const NAME_LENGTH: usize = 70;

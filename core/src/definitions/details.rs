@@ -19,7 +19,7 @@ pub(super) fn differences(
     old: &[DefinitionPart],
     new: &[DefinitionPart],
 ) -> Vec<Difference> {
-    // Either the definitions differ, or an agent is of an earlier release.
+    // One cluster lacks the object, which the comparison of the definitions reports.
     if old.is_empty() || new.is_empty() {
         return Vec::new();
     }

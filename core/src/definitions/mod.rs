@@ -84,8 +84,7 @@ impl States {
     pub fn differing(&self) -> Vec<ObjectName> {
         let only_new = self.new.keys().filter(|object| !self.old.contains_key(object));
         let is_different = |object: &&ObjectName| {
-            let digests =
-                |of: &Objects| of.get(object).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
+            let digests = |of: &Objects| of.get(object).map(|one| [one.digest, one.normal_digest]);
             let exact = |of: &Objects| of.get(object).map(|definition| definition.digest);
             let is_unchanged = self.earlier.as_ref().is_some_and(|earlier| {
                 exact(&self.old) == exact(&earlier.old) && exact(&self.new) == exact(&earlier.new)
@@ -114,13 +113,12 @@ impl States {
     }
 }
 
-/// Whether two definitions are equal, by the digests of their exact, normal and plain forms. Older agents have
-/// no normal form.
-fn is_equal(one: Option<[u64; 3]>, other: Option<[u64; 3]>) -> bool {
+/// Whether two definitions are equal, by the digests of their exact and normal forms.
+fn is_equal(one: Option<[u64; 2]>, other: Option<[u64; 2]>) -> bool {
     match (one, other) {
-        (Some([one, ..]), Some([other, ..])) if one == other => true,
-        (Some([_, 0, one]), Some([_, _, other])) | (Some([_, _, one]), Some([_, 0, other])) => one == other,
-        (Some([_, one, _]), Some([_, other, _])) => one == other,
+        (Some([exact, normal]), Some([other_exact, other_normal])) => {
+            exact == other_exact || normal == other_normal
+        }
         _ => one == other,
     }
 }
@@ -233,11 +231,7 @@ impl<'a> Compared<'a> {
         let (old, new) = (self.old.get(key), self.new.get(key));
         let is_marked = maintained.contains(&subject) && !self.old.is_empty() && !self.new.is_empty();
         match (old, new) {
-            (Some(old), Some(new))
-                if old.widthless_digest == new.widthless_digest && old.widthless_digest != 0 =>
-            {
-                true
-            }
+            (Some(old), Some(new)) if old.widthless_digest == new.widthless_digest => true,
             // Such as the default of a column, or the definition of an index that was replaced.
             _ if subject
                 .split_once(' ')
@@ -263,8 +257,7 @@ impl<'a> Compared<'a> {
 
     /// The class of one property, and why it endangers values. None: it is equal.
     fn classify(&self, key: Key) -> Option<(Class, String)> {
-        let digests =
-            |side| self.now(side).get(key).map(|one| [one.digest, one.normal_digest, one.plain_digest]);
+        let digests = |side| self.now(side).get(key).map(|one| [one.digest, one.normal_digest]);
         if is_equal(digests(Side::Old), digests(Side::New))
             || self.old_major < 16 && privileges::is_implied_by_createrole(key.0, &self.old, &self.new)
         {

@@ -13,16 +13,9 @@ fn parts(text: &str) -> Vec<DefinitionPart> {
         let mut fields = line.trim().split('|');
         let mut next = || fields.next().unwrap().to_owned();
         let (subject, aspect, text) = (next(), next(), next());
-        let (digest, plain_digest) = (number(&text), number(text.trim_matches(['<', '>'])));
-        DefinitionPart {
-            subject,
-            aspect,
-            text,
-            digest,
-            plain_digest,
-            normal_digest: plain_digest,
-            widthless_digest: 0,
-        }
+        let digest = number(&text);
+        let normal_digest = number(text.trim_matches(['<', '>']));
+        DefinitionPart { subject, aspect, text, digest, normal_digest, widthless_digest: normal_digest }
     };
     text.split(';').filter(|line| !line.trim().is_empty()).map(part).collect()
 }
@@ -34,9 +27,9 @@ fn one(kind: &str, text: &str) -> Objects {
     let sum = |digest: fn(&DefinitionPart) -> u64| {
         parts.iter().map(|part| number(&part.subject).wrapping_mul(digest(part))).fold(0, u64::wrapping_add)
     };
-    let (digest, plain_digest) = (sum(|part| part.digest), sum(|part| part.plain_digest));
-    let definition =
-        Definition { digest, plain_digest, normal_digest: plain_digest, parts, ..Definition::default() };
+    let digest = sum(|part| part.digest);
+    let normal_digest = sum(|part| part.normal_digest);
+    let definition = Definition { digest, normal_digest, parts, ..Definition::default() };
     if text.is_empty() { Objects::new() } else { [(object, definition)].into() }
 }
 
@@ -169,11 +162,10 @@ fn without_earlier_definitions_nobody_is_named() {
 }
 
 #[test]
-fn the_normal_form_counts_only_if_both_agents_have_it() {
-    assert!(is_equal(Some([1, 2, 3]), Some([4, 2, 6])) && !is_equal(Some([1, 2, 3]), Some([4, 5, 3])));
-    assert!(is_equal(Some([1, 0, 3]), Some([4, 5, 3])) && !is_equal(Some([1, 0, 3]), Some([4, 0, 6])));
-    assert!(is_equal(Some([1, 2, 3]), Some([1, 5, 6])), "the same text");
-    assert!(is_equal(None, None) && !is_equal(Some([0; 3]), None));
+fn definitions_are_equal_by_their_exact_or_normal_form() {
+    assert!(is_equal(Some([1, 2]), Some([4, 2])) && !is_equal(Some([1, 2]), Some([4, 5])));
+    assert!(is_equal(Some([1, 2]), Some([1, 5])), "the same text");
+    assert!(is_equal(None, None) && !is_equal(Some([0; 2]), None));
 }
 
 #[test]

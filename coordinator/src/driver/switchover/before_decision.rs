@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join};
 use pgleap_proto::handover::UNLOGGED_TABLES;
 use pgleap_proto::traffic::{
     Blocker, BlockersRequest, FenceRequest, Handover, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
-    Pooler, SchemaChange, SealRequest, SequencePositions, SequenceState, SettleRequest, SlotAt, pooler,
+    Pooler, SchemaChange, SealRequest, SequencePositions, SettleRequest, SlotAt, pooler,
 };
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
@@ -37,7 +37,6 @@ pub(super) struct Window {
 pub(super) struct Lockout {
     mark: i64,
     lsn: u64,
-    sequences: Vec<SequenceState>,
     sequence_positions: Option<SequencePositions>,
     changes: Vec<SchemaChange>,
     handover: Option<Handover>,
@@ -74,8 +73,6 @@ impl Attempt<'_> {
             token: Some(self.token.clone()),
             timeout_ms: agent_timeout_ms(window.until)?,
             hold_ms: ms_until(window.auto_resume)?,
-            positions_only: participants.positions_only,
-            takes_changes: participants.takes_changes,
             handover: participants.handover.clone(),
         };
         let source = &participants.source;
@@ -87,7 +84,6 @@ impl Attempt<'_> {
         Ok(Lockout {
             mark: fenced.mark,
             lsn: fenced.lsn,
-            sequences: fenced.sequences,
             sequence_positions: fenced.sequence_positions,
             changes: fenced.changes,
             handover: fenced.handover,
@@ -108,11 +104,9 @@ impl Attempt<'_> {
             token: Some(self.token.clone()),
             mark: lockout.mark,
             lsn: lockout.lsn,
-            sequences: lockout.sequences.clone(),
             sequence_positions: lockout.sequence_positions.clone(),
             changes: lockout.changes.clone(),
             handover: lockout.handover.clone(),
-            workers_may_linger: participants.workers_may_linger,
             refuse_left_ddl: !self.switchover.accepted.iter().any(|accepted| accepted == DDL),
             timeout_ms: agent_timeout_ms(window.until)?,
         };

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::super::agent_handshake::{Handshake, RecordWhen};
-use super::super::agents::{TrafficCalls, Unreachable};
+use super::super::agents::{Cause, TrafficCalls, Unreachable};
 use super::super::backoff::Backoff;
-use super::super::errors::{status_diagnostic, typed, with_evidence};
+use super::super::errors::{status_diagnostic, with_evidence};
 use super::super::live::TrafficWait;
 use super::{Attempt, Failure, Superseded};
 use crate::explain::no_response;
@@ -52,8 +52,7 @@ impl AgentConnection {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {
                 let (error, evidence) = with_evidence(&status);
-                let code = specific(Occasion::Attempt, &error);
-                let reason = typed(error, code).context(format!("{name} (host {host}) could not {what}"));
+                let reason = error.context(format!("{name} (host {host}) could not {what}"));
                 let again = status.code() == tonic::Code::DeadlineExceeded;
                 Err(Failure { reason: Box::new(reason), evidence, again })
             }
@@ -70,12 +69,13 @@ impl Attempt<'_> {
     /// agent that the log knows.
     pub(super) async fn connect<T>(&self, at: &OnHost<T>, name: String) -> Result<AgentConnection, Failure> {
         let unreachable = |error: Unreachable| {
-            Failure::permanent(error.diagnostic().with_code(Code::AttemptAgentUnreachable).context(&name))
+            let reason = match error.cause {
+                Cause::Connection(_) => error.diagnostic().with_code(Code::AttemptAgentUnreachable),
+                Cause::Mismatch(mismatch) => mismatch,
+            };
+            Failure::permanent(reason.context(&name))
         };
-        let greeted = self.handshake().greet(&at.host, &at.agent, RecordWhen::Generation).await;
-        greeted.map_err(|cause| {
-            unreachable(Unreachable { host: at.host.clone(), address: at.agent.clone(), cause })
-        })?;
+        self.handshake().greet(&at.host, &at.agent, RecordWhen::Generation).await.map_err(unreachable)?;
         let client = self.task.context.agents.traffic(&at.host, &at.agent).await.map_err(unreachable)?;
         Ok(AgentConnection { host: at.host.clone(), name, client })
     }
@@ -105,7 +105,8 @@ impl Attempt<'_> {
             // Read this before the call, so that a host abandoned meanwhile is called at least once more.
             let abandoned = self.is_abandoned(&at.host);
             let why = match self.task.context.agents.traffic(&at.host, &at.agent).await {
-                Err(error) => Diagnostic::unspecified(error.cause),
+                Err(Unreachable { cause: Cause::Mismatch(error), .. }) => error,
+                Err(Unreachable { cause: Cause::Connection(why), .. }) => Diagnostic::unspecified(why),
                 Ok(client) => match tokio::time::timeout(RPC_TIMEOUT, call(client)).await {
                     Ok(Ok(reply)) => {
                         self.task.context.live.traffic(&self.token.operation, |now| {

@@ -86,7 +86,7 @@ async fn once(
     // A dry run terminates no transaction.
     Arc::make_mut(&mut operation.plan).traffic.terminate_blockers_ms = 0;
     let Some(topology) = operation.plan.traffic_topology() else {
-        let why = "its plan was created by an older pgleap that did not support switchover";
+        let why = "the operation has no plan, because it has not left the queue";
         return Ok((DryRun::refused(Diagnostic::new(Code::PlanTooOld, why)), true));
     };
     let id = operation.id.clone();
@@ -127,8 +127,7 @@ impl Attempt<'_> {
             Vec::new()
         });
         // The check for transactions has two rounds of calls.
-        let expected =
-            work.map(|work| expected_parts(work, started.elapsed() / 2, commit)).unwrap_or_default();
+        let expected = expected_parts(work, started.elapsed() / 2, commit);
         Ok(DryRun {
             notes,
             expected,
@@ -139,13 +138,13 @@ impl Attempt<'_> {
 
     /// How long source and target take for the statements of the pause. Each one's quickest run counts, since the first
     /// finds nothing prepared, and clients take the processors that they leave free in a pause.
-    async fn time_leaders(&self, participants: &Participants) -> Result<Option<[Duration; 2]>, Failure> {
+    async fn time_leaders(&self, participants: &Participants) -> Result<[Duration; 2], Failure> {
         let mut quickest = [Duration::MAX; 2];
         for _ in 0..TIMING_RUNS {
-            let Some([source, target]) = self.warm_up_leaders(participants).await? else { return Ok(None) };
+            let [source, target] = self.warm_up_leaders(participants).await?;
             quickest = [quickest[0].min(source), quickest[1].min(target)];
         }
-        Ok(Some(quickest))
+        Ok(quickest)
     }
 }
 

@@ -52,8 +52,7 @@ impl Attempt<'_> {
                 && node.reply.running
                 && !node.reply.in_recovery
         };
-        let can_adopt = seen.iter().all(|node| node.reply.adopts_failovers);
-        let promoted = seen.iter().find(is_promoted).filter(|_| can_adopt);
+        let promoted = seen.iter().find(is_promoted);
         let Some((promoted, (_, switchover))) = promoted.zip(self.task.latest()) else { return Ok(None) };
         let find = |side: Side| primary(&self.topology, side, self.operation.timeline(side), &seen);
         // This fails unless it is the only primary of its cluster.

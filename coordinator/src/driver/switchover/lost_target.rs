@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_proto::node::Node;
-use pgleap_proto::traffic::{AbortReply, AbortRequest, ObserveRequest};
+use pgleap_proto::traffic::{AbortRequest, ObserveRequest};
 use pgleap_proto::{Code, Diagnostic};
 
+use super::super::agents::{Cause, Unreachable};
 use super::{Attempt, Superseded};
 use crate::explain::{explain_status, no_response};
 use pgleap_core::plan::OnHost;
@@ -25,7 +26,8 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response of the target's agent, or why there is none.
 enum AbortOutcome {
-    Confirmed(AbortReply),
+    /// The node was never opened, and stays fenced.
+    Confirmed,
     /// The agent answers and refuses. So the target is not lost.
     Refused(String),
     Unreachable(String),
@@ -56,13 +58,10 @@ impl Attempt<'_> {
         }
         let (host, node) = (&at.host, &at.what.name);
         let refused = match self.keep_target_closed(at).await {
-            AbortOutcome::Confirmed(AbortReply { unopened: true, .. }) => {
+            AbortOutcome::Confirmed => {
                 return Some(vec![format!(
                     "the agent on host \"{host}\" reports that node \"{node}\" was never opened to clients"
                 )]);
-            }
-            AbortOutcome::Confirmed(_) => {
-                "its agent is of another version and cannot report whether it was opened".to_owned()
             }
             AbortOutcome::Refused(why) => why,
             AbortOutcome::Unreachable(why) => match self.check_not_seen_open().await {
@@ -101,10 +100,13 @@ impl Attempt<'_> {
         self.task.context.agents.forget(&at.host, &at.agent);
         let mut client = match self.task.context.agents.traffic(&at.host, &at.agent).await {
             Ok(client) => client,
-            Err(unreachable) => return AbortOutcome::Unreachable(unreachable.cause),
+            Err(Unreachable { cause: Cause::Connection(why), .. }) => return AbortOutcome::Unreachable(why),
+            Err(Unreachable { cause: Cause::Mismatch(error), .. }) => {
+                return AbortOutcome::Refused(error.message);
+            }
         };
         match tokio::time::timeout(RPC_TIMEOUT, client.abort(request)).await {
-            Ok(Ok(reply)) => AbortOutcome::Confirmed(reply.into_inner()),
+            Ok(Ok(_)) => AbortOutcome::Confirmed,
             Ok(Err(status)) => match status.code() {
                 tonic::Code::Unavailable | tonic::Code::Unknown | tonic::Code::Cancelled => {
                     AbortOutcome::Unreachable(explain_status(&status))
@@ -116,7 +118,7 @@ impl Attempt<'_> {
     }
 
     /// Fails if the agent of another node finds the target open to clients. Also fails if the source's agent
-    /// is unreachable, because the source has to be opened next.
+    /// is unreachable, because the source has to be opened next, and if an agent of another release cannot be asked.
     async fn check_not_seen_open(&self) -> Result<(), String> {
         let (from, to) =
             (self.topology.leader(self.switchover.to.other()), self.topology.leader(self.switchover.to));
@@ -138,6 +140,7 @@ impl Attempt<'_> {
                         at.host
                     ));
                 }
+                Err(why) if self.task.context.agents.mismatch(&at.host).is_some() => return Err(why),
                 Err(why) if at.host == from.host => {
                     return Err(format!("cannot open node \"{}\" instead: {why}", from.what.name));
                 }

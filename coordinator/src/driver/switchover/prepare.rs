@@ -42,12 +42,6 @@ pub(super) struct Participants {
     pub(super) target: AgentConnection,
     /// In the order of the plan.
     pub(super) poolers: Vec<AgentConnection>,
-    /// The target needs only the positions of the sequences; an older agent needs their names again.
-    pub(super) positions_only: bool,
-    /// The target can follow DDL that has run since the preparation.
-    pub(super) takes_changes: bool,
-    /// The source can be sealed while the target's apply workers exist; an older agent waits for their end.
-    pub(super) workers_may_linger: bool,
     /// What the two primaries have agreed to hand over.
     pub(super) handover: Option<Handover>,
 }
@@ -85,27 +79,23 @@ impl Attempt<'_> {
     }
 
     async fn connect_all(&self) -> Result<Participants, Failure> {
+        // Also those that get no call must follow the switchover.
+        if let Some((_, error)) = self.task.context.agents.find_mismatches(&self.operation).await.pop_first()
+        {
+            return Err(Failure::permanent(error));
+        }
         let (from, to) = (self.switchover.to.other(), self.switchover.to);
         let source = self.connect(self.topology.leader(from), format!("the {from} primary"));
         let target = self.connect(self.topology.leader(to), format!("the {to} primary"));
         let poolers = self.poolers().map(|at| self.connect(at, format!("pooler {}", at.what.name)));
         let (source, target, poolers) = tokio::try_join!(source, target, try_join_all(poolers))?;
-        Ok(Participants {
-            source,
-            target,
-            poolers,
-            positions_only: false,
-            takes_changes: false,
-            workers_may_linger: false,
-            handover: None,
-        })
+        Ok(Participants { source, target, poolers, handover: None })
     }
 
     /// Prepares both primaries, and returns what their agents noted.
     async fn arm_leaders(&self, participants: &mut Participants) -> Result<Vec<String>, Failure> {
         let source = self.arm_source(participants).await?;
         let mut notes = participants.source.notes(source.notes);
-        participants.workers_may_linger = source.seals_slots_in_use;
         let is_accepted = |name: &str| self.switchover.accepted.iter().any(|value| value == name);
         let until = self.prepared_by(source.sequences.len()) + LAG_TIMEOUT;
         let request = ArmTargetRequest {
@@ -119,18 +109,13 @@ impl Attempt<'_> {
             ignore_quorum: is_accepted(NO_QUORUM),
             require_synchronous: source.synchronous && !is_accepted(NO_SYNCHRONOUS_STANDBY),
             handover_options: Some(self.handover_options()),
-            handover: source.handover.clone(),
+            handover: source.handover,
         };
         let mut client = participants.target.client.clone();
         match participants.target.answer(until, "prepare to accept writes", client.arm_target(request)).await
         {
             Ok(reply) => {
                 notes.extend(participants.target.notes(reply.notes));
-                participants.positions_only = reply.takes_positions;
-                participants.takes_changes = reply.takes_changes;
-                if source.handover.is_some() && reply.handover.is_none() {
-                    notes.push("no slot, subscription or job is handed over, because the target's agent is of an earlier release".into());
-                }
                 participants.handover = reply.handover;
                 Ok(notes)
             }

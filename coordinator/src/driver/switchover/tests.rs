@@ -17,7 +17,7 @@ use super::{Turn, delay_before_retry};
 use crate::testing::{Answer, Moved, poll};
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::traffic::LastSwitchover;
-use pgleap_core::state::{Command, Operation, READS, Side, Stage, Status};
+use pgleap_core::state::{Command, Operation, READS, Side, Stage, Status, samples};
 
 fn movable(fixture: &Fixture) -> Vec<PlannedStep> {
     let database = SideDatabase { database: "app".into(), ..SideDatabase::default() };
@@ -157,11 +157,10 @@ async fn writes_move_in_the_order_of_the_barrier_and_back() {
 
 #[tokio::test]
 async fn idle_clients_are_terminated_early_only_with_consent_and_every_poolers_sessions() {
-    let (listed, older_agent) = (Answer::Blocked(vec![2]), Answer::Notes(""));
+    let listed = Answer::Blocked(vec![2]);
     for (accepted, second, pooled) in [
         ("direct-clients", listed.clone(), vec!["[1, 2]"]),
         ("direct-clients", Answer::Fail("a hook"), vec![]),
-        ("direct-clients", older_agent, vec![]),
         ("no-archive", listed, vec![]),
     ] {
         let fixture = Fixture::new().await;
@@ -317,9 +316,8 @@ async fn demoted_target_aborts_the_attempt() {
     poll("it comes to the last write", || !named(&calls(&fixture), "settle").is_empty()).await;
     fixture.second.demote();
     go.send(true).unwrap();
-    coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
+    let last = ended(&coordinator).await;
     let traffic = coordinator.operation().traffic.clone();
-    let last = traffic.last.unwrap();
     assert!(!last.decided && last.reason.is(Code::AttemptPrimaryUnavailable), "{last:#?}");
     assert_eq!((traffic.writer, traffic.count), (Side::Old, 0));
     assert!(named(&calls(&fixture), "lead").is_empty());
@@ -481,9 +479,14 @@ async fn reads_are_kept_as_wanted_under_a_token_of_the_present_term() {
 }
 
 #[tokio::test]
-async fn demoted_primary_stops_the_operation() {
+async fn demoted_primary_stops_an_operation_that_cannot_survive_a_failover() {
     let fixture = Fixture::new().await;
-    let coordinator = ready(&fixture).await;
+    let coordinator = fixture.coordinator();
+    let mut plan = samples::plan("c", movable(&fixture));
+    // PostgreSQL 9.6
+    Arc::make_mut(&mut plan).old_major = 9;
+    coordinator.propose(Command::StartOperation { id: OP.into(), plan, generation: 0 }).await;
+    coordinator.until_ready().await;
     fixture.first.demote();
     coordinator.until("stopped", |op| matches!(op.status, Status::Stopped(_))).await;
     let operation: Arc<Operation> = coordinator.operation();
@@ -569,19 +572,41 @@ async fn restart_is_noticed_when_ready_and_a_second_copy_stops_the_operation() {
 }
 
 #[tokio::test]
-async fn older_agents_need_no_warm_up_and_a_failed_one_pauses_no_client() {
-    for (answer, moves) in [(Answer::Older, true), (Answer::Fail("its server does not run"), false)] {
-        let fixture = Fixture::new().await;
-        for agent in [&fixture.first, &fixture.second] {
-            agent.answer("close_idle", vec![answer.clone()]);
-            agent.answer("warm_up", vec![answer.clone()]);
-        }
-        let coordinator = ready(&fixture).await;
-        switch(&coordinator, Side::New).await;
-        let last = ended(&coordinator).await;
-        assert_eq!((last.decided, last.tries), (moves, 1), "{last:#?}");
-        let calls = calls(&fixture);
-        before(&calls, "close_idle", "warm_up");
-        assert_eq!(named(&calls, "pause").is_empty(), !moves);
+async fn requested_switchover_prepares_nothing_while_an_agent_is_of_another_release() {
+    let fixture = Fixture::new().await;
+    let coordinator = ready(&fixture).await;
+    fixture.second.run_other_release();
+    let has_noticed = || {
+        coordinator
+            .live
+            .traffic_now(OP)
+            .nodes
+            .values()
+            .any(|reply| reply.as_ref().is_err_and(|why| why.contains("9.9.9")))
+    };
+    poll("the agent is replaced", has_noticed).await;
+    switch(&coordinator, Side::New).await;
+    coordinator.until("aborting", |op| stage(op) == Some(Stage::Undoing)).await;
+    fixture.second.update();
+    let last = ended(&coordinator).await;
+    assert!(!last.decided && last.reason.is(Code::AgentTooOld), "{last:#?}");
+    let calls = calls(&fixture);
+    assert!(named(&calls, "arm_source").is_empty() && named(&calls, "pause").is_empty(), "{calls:#?}");
+}
+
+#[tokio::test]
+async fn failed_warm_up_pauses_no_client() {
+    let answer = Answer::Fail("its server does not run");
+    let fixture = Fixture::new().await;
+    for agent in [&fixture.first, &fixture.second] {
+        agent.answer("close_idle", vec![answer.clone()]);
+        agent.answer("warm_up", vec![answer.clone()]);
     }
+    let coordinator = ready(&fixture).await;
+    switch(&coordinator, Side::New).await;
+    let last = ended(&coordinator).await;
+    assert_eq!((last.decided, last.tries), (false, 1), "{last:#?}");
+    let calls = calls(&fixture);
+    before(&calls, "close_idle", "warm_up");
+    assert!(named(&calls, "pause").is_empty());
 }

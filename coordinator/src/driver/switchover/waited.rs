@@ -21,13 +21,13 @@ impl Attempt<'_> {
             let waited = reply.waited.as_ref()?;
             // If the times are of an earlier attempt, this one never prepared the pooler, so none of its clients
             // waited in this one.
-            let ours = self.switchover.tried == 0 || waited.attempt == self.switchover.tried;
+            let ours = waited.attempt == self.switchover.tried;
             Some(if ours { window(waited, now - *at) } else { None })
         });
         match (self.paused.get(), self.switchover.stage) {
             // This coordinator ran the attempt and never requested a pause.
             (None, Stage::Trying) => Some(0),
-            // Agents of an older version do not report the times; use this coordinator's own.
+            // Without a pooler that reports the times, use this coordinator's own.
             (since, _) => from_first_to_last(reported).or(since.map(|since| since.elapsed())).map(micros),
         }
     }

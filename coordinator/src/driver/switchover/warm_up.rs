@@ -1,15 +1,11 @@
-//! The last moment before the pause: takes work out of it that cannot be done earlier. Older agents know none of
-//! these calls, and their switchover only takes longer.
+//! The last moment before the pause: takes work out of it that cannot be done earlier.
 
 use std::time::Duration;
 
 use futures::future::{join_all, try_join};
 use pgleap_core::check::DIRECT_CLIENTS;
-use pgleap_proto::traffic::{
-    CloseIdleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
-};
+use pgleap_proto::traffic::{CloseIdleRequest, TerminateIdleRequest, WarmUpRequest};
 use tokio::time::Instant;
-use tonic::{Code, Response};
 
 use super::calls::AgentConnection;
 use super::prepare::Participants;
@@ -46,19 +42,12 @@ impl Attempt<'_> {
         }
         let mut poolers = Vec::new();
         for reply in self.server_processes(participants, true, Instant::now() + POOLER_TIMEOUT).await {
-            let Some(reply) = reply.ok().filter(|reply| reply.includes_idle) else { return false };
+            let Ok(reply) = reply else { return false };
             poolers.push(reply);
         }
         let (source, mut client) = (&participants.source, participants.source.client.clone());
         let request = TerminateIdleRequest { token: Some(self.token.clone()), poolers };
-        let call = async {
-            match client.terminate_idle(request).await {
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Ok(Response::new(TerminateIdleReply::default()))
-                }
-                answer => answer,
-            }
-        };
+        let call = client.terminate_idle(request);
         match source.answer(Instant::now() + PRIMARY_TIMEOUT, "terminate idle sessions", call).await {
             Ok(reply) if reply.terminated == 0 => return false,
             Ok(reply) => tracing::info!(sessions = reply.terminated, "terminated idle direct clients"),
@@ -70,30 +59,20 @@ impl Attempt<'_> {
     }
 
     /// A primary that fails here would fail in the pause, too, so no client is paused for it. Returns how long
-    /// source and target took. None: an agent does not know the call.
+    /// source and target took.
     pub(super) async fn warm_up_leaders(
         &self,
         participants: &Participants,
-    ) -> Result<Option<[Duration; 2]>, Failure> {
+    ) -> Result<[Duration; 2], Failure> {
         let source = self.warm_up(&participants.source, false, "prepare to hand over");
         let target = self.warm_up(&participants.target, true, "prepare to accept writes");
-        let (source, target) = try_join(source, target).await?;
-        Ok(source.zip(target).map(<[Duration; 2]>::from))
+        try_join(source, target).await.map(<[Duration; 2]>::from)
     }
 
-    async fn warm_up(
-        &self,
-        leader: &AgentConnection,
-        target: bool,
-        what: &str,
-    ) -> Result<Option<Duration>, Failure> {
+    async fn warm_up(&self, leader: &AgentConnection, target: bool, what: &str) -> Result<Duration, Failure> {
         let (mut client, began) = (leader.client.clone(), Instant::now());
-        let call = async {
-            match client.warm_up(WarmUpRequest { token: Some(self.token.clone()), target }).await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-                answer => answer.map(|reply| reply.map(|WarmUpReply {}| Some(began.elapsed()))),
-            }
-        };
-        leader.answer(began + PRIMARY_TIMEOUT, what, call).await
+        let call = client.warm_up(WarmUpRequest { token: Some(self.token.clone()), target });
+        leader.answer(began + PRIMARY_TIMEOUT, what, call).await?;
+        Ok(began.elapsed())
     }
 }

@@ -3,7 +3,7 @@
 use pgleap_common::statements::ddl::GAP;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{AgentIdentity, InspectReply, InspectRequest, StepEvent, StepRequest};
-use pgleap_proto::traffic::{FencingToken, Fork, LeftDdl, ObserveReply, ObserveRequest, SlotAt};
+use pgleap_proto::traffic::{Condition, FencingToken, Fork, ObserveReply, ObserveRequest, SlotAt};
 use tonic::{Request, Status};
 
 use super::AgentModel;
@@ -75,8 +75,9 @@ impl Backend for AgentModel {
             in_recovery: !state.is_primary(&node),
             timeline: state.timeline(),
             forks: state.forks.iter().zip(1..).map(|(&lsn, parent)| Fork { parent, lsn }).collect(),
-            adopts_failovers: sim.profile.failovers,
-            ddl: Vec::from_iter(has_gap.then(|| LeftDdl { tag: GAP.into(), ..LeftDdl::default() })),
+            conditions: Vec::from_iter(
+                has_gap.then(|| Condition::of_command("", GAP, String::new(), String::new(), true)),
+            ),
             fenced: !state.open,
             open: state.is_half_open,
             origins: vec![SlotAt {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use pgleap_core::codes::{Occasion, shown, with_code};
-use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::PageReply;
 use tonic::Status;
 
@@ -33,7 +32,7 @@ pub(in crate::web) fn question(
         }
         Ok(Some(Findings::DryRun(reply))) => (Some(reply.as_ref()), with_code(&reply.reason, &reply.code)),
         Err(status) => {
-            let error = Diagnostic::or_text(Diagnostic::from_status(status).as_ref(), status.message());
+            let error = crate::driver::status_diagnostic(status);
             (None, with_code(status.message(), &shown(Occasion::Command(&action.verb()), &error)))
         }
     };

@@ -326,6 +326,7 @@ fn report_has_observations_failures_and_each_pause_once() {
         kind: "switched".into(),
         message: "writes go to the old cluster; clients waited 71 ms".into(),
         diagnostic: None,
+        accepted: Vec::new(),
     });
     let mut audit = Audit::default();
     let note = |verb, subject, detail| Note::new(verb, "ledger", subject, detail);

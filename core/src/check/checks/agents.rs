@@ -1,12 +1,14 @@
 //! Every host's agent is reachable.
 
+use pgleap_proto::Code;
+
 use super::{Check, Method, Need, Problem, Verdict, View};
 
 pub(super) const CHECK: Check = Check {
     name: "agents",
     methods: Method::ALL,
     needs: &[Need::Agents],
-    verifies: "The agent of every host is reachable.",
+    verifies: "The agent of every host is reachable, and of the same release as the coordinator.",
     why: "Agents do all the work on their hosts. Without the agent, nothing on a host can be checked or changed.",
     hint: "Start pgleap-agent on the host, and allow the coordinator to connect to the agent's address.",
     run,
@@ -17,6 +19,10 @@ fn run(view: &View<'_>) -> Verdict {
     let problems = agents.iter().filter_map(|(host, address)| {
         if view.facts.replies.contains_key(host) {
             return None;
+        }
+        if let Some(error) = view.facts.mismatches.get(host) {
+            let problem = Problem::error(format!("host {host}"), &error.message, &error.hint);
+            return Some(problem.with_code(Code::AgentTooOld));
         }
         let reason = view.facts.unreachable.get(host).map_or("no response", String::as_str);
         Some(Problem::error(

@@ -48,15 +48,9 @@ fn run(view: &View<'_>) -> Verdict {
 fn obstacle(view: &View<'_>, node: &NewView<'_>) -> Option<(String, &'static str)> {
     let old = view.old.iter().find(|old| Some(old.spec) == view.cluster.neighbor(node.spec))?;
     let (facts, name) = (old.facts?, &old.spec.name);
-    match facts.patroni.as_ref().filter(|patroni| patroni.error.is_empty())?.removal_refused.as_deref() {
-        None => {
-            return Some((
-                "the agent is of a release that cannot borrow members".to_owned(),
-                "Update the agent.",
-            ));
-        }
-        Some("") => {}
-        Some(reason) => return Some((reason.to_owned(), "Prepare the host as docs/hosts.md describes.")),
+    let refused = &facts.patroni.as_ref().filter(|patroni| patroni.error.is_empty())?.removal_refused;
+    if !refused.is_empty() {
+        return Some((refused.clone(), "Prepare the host as docs/hosts.md describes."));
     }
     let (slot, permanent) =
         (setting(old.server()?, "primary_slot_name"), &facts.patroni.as_ref()?.permanent_slot);
@@ -103,7 +97,6 @@ mod tests {
         cluster.new.nodes.truncate(1);
         (cluster.new.nodes[0].host, cluster.new.nodes[0].borrow) = (standby.host, Some(standby.name));
         let mut case = of(cluster).under_patroni();
-        case.patroni(1).removal_refused = Some(String::new());
         case.set(1, "primary_slot_name", "db2");
         case
     }

@@ -19,8 +19,8 @@ fn run(view: &View<'_>) -> Verdict {
         let Some(facts) = all.iter().find(|facts| facts.database == database.name) else {
             return Some(vec![Problem::error(
                 subject,
-                "the agent of the old primary does not support logical copies",
-                "Update all agents.",
+                "the agent of the old primary did not test it",
+                "Run the check again.",
             )]);
         };
         if !facts.obstacles.is_empty() {

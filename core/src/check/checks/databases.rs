@@ -88,12 +88,9 @@ fn run(view: &View<'_>) -> Verdict {
     }
     Some(problems)
 }
-/// Whether the connection failed with `invalid_catalog_name`. Released agents send only the text.
+/// Whether the connection failed with `invalid_catalog_name`.
 fn was_not_found(db: &DatabaseFacts) -> bool {
-    match &db.connect_diagnostic {
-        Some(error) => error.sqlstate == "3D000",
-        None => db.connect_error.contains("does not exist"),
-    }
+    db.connect_diagnostic.as_ref().is_some_and(|error| error.sqlstate == "3D000")
 }
 
 #[cfg(test)]
@@ -123,7 +120,6 @@ mod tests {
         let mut case = healthy();
         case.database("app").name = "café".into();
         case.database("café").connect_error = "database \"café\" does not exist".into();
-        case.expect("databases", Error, "not stored in UTF-8");
         let failure = |sqlstate: &str| {
             Some(pgleap_proto::Diagnostic { sqlstate: sqlstate.into(), ..Default::default() })
         };

@@ -17,7 +17,7 @@ pub(super) const CHECK: Check = Check {
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let Some(primary) = &view.leader_server()?.neighbors else { return Some(Vec::new()) };
+    let primary = view.leader_server()?.neighbors.as_ref()?;
     let old = view.old.iter().map(|node| (view.cluster.old_node(node.spec), node.server()));
     let seeds =
         view.new.iter().filter_map(|node| Some((view.cluster.seed(node.spec), Some(node.seed_server()?))));

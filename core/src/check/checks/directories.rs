@@ -72,7 +72,7 @@ fn wal_problems(view: &View<'_>) -> Vec<Problem> {
         }
         let subject = format!("wal_dir {path} of {name}");
         let Some(found) = &new.node.or(new.seed)?.wal_dir else {
-            return Some(Problem::error(subject, "its agent is older than 0.4", "Update the agent."));
+            return Some(Problem::error(subject, "the agent did not inspect it", "Run the check again."));
         };
         if found.path != *path {
             let message = format!("it is among the files of the server in {}", found.path);
@@ -181,7 +181,7 @@ mod tests {
         case.node(0).wal_dir.as_mut().unwrap().path = "/data".into();
         case.expect("directories", Error, "the server in /data");
         case.node(0).wal_dir = None;
-        case.expect("directories", Error, "older than 0.4");
+        case.expect("directories", Error, "did not inspect");
     }
 
     #[test]

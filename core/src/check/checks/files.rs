@@ -72,7 +72,7 @@ fn run(view: &View<'_>) -> Verdict {
     for node in &view.new {
         let Some(binaries) = node.node.and_then(|facts| facts.binaries.as_ref()) else { continue };
         let there = &binaries.text_search_files;
-        // Every installation has some, so an empty list means an older agent.
+        // Every installation has some, so an empty list means that pg_config did not say where they are.
         if there.is_empty() {
             continue;
         }

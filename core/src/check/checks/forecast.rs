@@ -65,10 +65,7 @@ fn summary(
     server: &ServerFacts,
     rate: &WriteRate,
 ) -> Problem {
-    let xids = |seconds| {
-        rate.xids_per_second
-            .map_or("an unknown number of".to_owned(), |xids| during(seconds, xids).to_string())
-    };
+    let xids = |seconds| during(seconds, rate.xids_per_second);
     let basis = format!(
         "Measured: {} of data; and each second, in a sample of a few seconds, {} of WAL, {} transaction IDs and {} rows \
          of the busiest database. Assumed: {}. \"pgleap rehearse\" measures the times.",
@@ -147,9 +144,7 @@ fn limits(view: &View<'_>, primary: &NodeFacts, server: &ServerFacts, rate: &Wri
         let name = format!("{name} ({})", bytes(amount?));
         Some(Limit { name, seconds: time(amount?, rate.wal_bytes_per_second)?, hint, is_about_wal: true })
     };
-    // Agents of earlier releases report only the data directory.
-    let disk =
-        primary.pg_wal.as_ref().or(primary.data_dir.as_ref().filter(|_| primary.linked_wal.is_empty()));
+    let disk = primary.pg_wal.as_ref();
     let usable =
         disk.map(|disk| disk.free_bytes.saturating_sub(view.cluster.guard.release_free.of(disk.total_bytes)));
     let megabytes = number(server, "max_slot_wal_keep_size").and_then(|size| u64::try_from(size).ok());
@@ -169,7 +164,7 @@ fn limits(view: &View<'_>, primary: &NodeFacts, server: &ServerFacts, rate: &Wri
             "wal_budget",
             "Raise it in [cluster.guard], and keep that much storage free.",
         ),
-        rate.xids_per_second.and_then(|xids| time(RELEASE_XID_AGE.into(), xids)).map(|seconds| Limit {
+        time(RELEASE_XID_AGE.into(), rate.xids_per_second).map(|seconds| Limit {
             name: format!("the age limit ({RELEASE_XID_AGE} transactions)"),
             seconds,
             hint: CHECK.hint,
@@ -203,6 +198,8 @@ fn full_clones(view: &View<'_>, server: &ServerFacts, wal: u64) -> Vec<Problem> 
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::agent::DirectoryFacts;
+
     use pgleap_proto::fleet::finding::Severity::{Note, Warning};
     use pgleap_proto::traffic::Streams;
 
@@ -216,7 +213,7 @@ mod tests {
         case.server(0).size_bytes = 20 << 40;
         case.server(0).write_rate = Some(WriteRate {
             wal_bytes_per_second: 100 << 20,
-            xids_per_second: Some(50_000),
+            xids_per_second: 50_000,
             ..WriteRate::default()
         });
         case
@@ -242,7 +239,7 @@ mod tests {
         }
         case.adopt(0, 1);
         case.expect("forecast", Note, "seeding 23h");
-        healthy().expect("forecast", Note, "an unknown number of transaction IDs");
+        healthy().expect("forecast", Note, " 0 transaction IDs");
     }
 
     #[test]
@@ -250,7 +247,7 @@ mod tests {
         let mut case = large();
         case.set(0, "max_slot_wal_keep_size", "1000");
         expect_warning(&case, "max_slot_wal_keep_size (1000.0 MB) after 10.0 s");
-        case.old(0).pg_wal.get_or_insert_default().free_bytes = 10 << 30;
+        case.old(0).pg_wal = Some(DirectoryFacts { free_bytes: 10 << 30, ..DirectoryFacts::default() });
         expect_warning(&case, "disk (10.0 GB)");
         case.database("app").tables = 2_000_000;
         expect_warning(&case, "transactions) after 8h 20m");

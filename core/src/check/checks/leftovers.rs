@@ -26,7 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
     for node in &view.old {
         let slots = node.server().into_iter().flat_map(|server| &server.slots).map(|slot| &slot.name);
         for (tag, mut slots) in by_operation(slots) {
-            // An old standby may still stream through a slot that an earlier release of pgleap left there.
+            // An old standby may still stream through a slot that a finished operation left there.
             slots.retain(|slot| match user(view, node, slot) {
                 Some(replica) => {
                     problems.push(in_use(node, replica, slot));

@@ -2,9 +2,6 @@
 //! dynamic configuration; pgleap removes them there. They may also come from the member's own file. The agent
 //! then restores the fence whenever Patroni writes pg_hba.conf.
 
-use pgleap_proto::Code;
-use pgleap_proto::agent::PatroniFacts;
-
 use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 use crate::check::OldView;
 
@@ -14,7 +11,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[Need::Agents, Need::OldHosts],
     verifies: "A fence stays in effect when Patroni rewrites pg_hba.conf.",
     why: "The fence is part of pg_hba.conf. If postgresql.pg_hba is set, Patroni rewrites that file at every reload.",
-    hint: "Upgrade pgleap-agent on that host, and keep it running whenever Patroni runs.",
+    hint: "Keep pgleap-agent running whenever Patroni runs.",
     run,
 };
 
@@ -27,29 +24,21 @@ fn run(view: &View<'_>) -> Verdict {
     if facts.iter().all(|(_, patroni)| patroni.hba.is_empty()) {
         return None;
     }
-    let local = facts.into_iter().filter(|(_, patroni)| patroni.hba == "local");
-    let problem = |(node, patroni): (&OldView<'_>, &PatroniFacts)| {
-        let subject = format!("node {} on {}", node.spec.name, node.spec.host);
-        if patroni.puts_fence_back {
-            return Problem::note(
-                subject,
-                "postgresql.pg_hba is set in the member's own file: while the node is fenced, the agent restores the fence whenever Patroni writes pg_hba.conf, and Patroni's version takes effect afterwards",
-                "No action is required. Keep the agent running whenever Patroni runs.",
-            );
-        }
-        Problem::error(
-            subject,
-            "postgresql.pg_hba is set in the member's own file, and the agent on that host cannot restore a fence that Patroni overwrites",
-            "Upgrade pgleap-agent on that host and restart it.",
-        ).with_code(Code::PatroniWouldOverwriteFence)
+    let local = facts.into_iter().filter(|(_, patroni)| patroni.hba == "local").map(|(node, _)| node);
+    let note = |node: &OldView<'_>| {
+        Problem::note(
+            format!("node {} on {}", node.spec.name, node.spec.host),
+            "postgresql.pg_hba is set in the member's own file: while the node is fenced, the agent restores the fence whenever Patroni writes pg_hba.conf, and Patroni's version takes effect afterwards",
+            "No action is required. Keep the agent running whenever Patroni runs.",
+        )
     };
-    Some(local.map(problem).collect())
+    Some(local.map(note).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::{Error, Note};
+    use pgleap_proto::fleet::finding::Severity::Note;
 
     #[test]
     fn local_pg_hba_needs_an_agent_that_restores_the_fence() {
@@ -60,9 +49,6 @@ mod tests {
             case.expect_none("patroni-rules");
         }
         case.patroni(1).hba = "local".into();
-        case.expect("patroni-rules", Error, "node ledger-old-2 on db2");
-        case.expect_code("patroni-rules", pgleap_proto::Code::PatroniWouldOverwriteFence);
-        case.patroni(1).puts_fence_back = true;
         case.expect("patroni-rules", Note, "restores the fence");
     }
 }

@@ -31,8 +31,8 @@ fn run(view: &View<'_>) -> Verdict {
         let Some(facts) = facts else {
             problems.push(Problem::error(
                 subject(node),
-                "the agent does not support seeds created by Patroni",
-                "Install the same version of pgleap on all hosts.",
+                "the agent did not inspect the seed's Patroni",
+                "Run the check again.",
             ));
             continue;
         };
@@ -227,7 +227,7 @@ mod tests {
         case.expect_code("patroni-seed", Code::PatroniSeedDirectoryNotEmpty);
         let mut case = seeded();
         case.seed(0).patroni_seed = None;
-        case.expect("patroni-seed", Error, "same version");
+        case.expect("patroni-seed", Error, "did not inspect");
     }
 
     #[test]

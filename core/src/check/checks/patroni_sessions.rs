@@ -1,4 +1,4 @@
-//! Patroni can still connect to its server while it is fenced: over TCP, or over the Unix socket as a superuser.
+//! Patroni can still connect to its server while it is fenced, which it can as a superuser.
 
 use super::{Check, Method, Need, Problem, Verdict, View, without_patroni};
 
@@ -7,8 +7,8 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[Need::Agents, Need::OldHosts],
     verifies: "Patroni can still connect to its server while the node is fenced.",
-    why: "If the fence rejects Patroni, it considers its server dead. Older agents allow it to connect only over the Unix socket.",
-    hint: "Upgrade pgleap-agent on that host, and make Patroni's role a superuser.",
+    why: "If the fence rejects Patroni, it considers its server dead.",
+    hint: "Make Patroni's role a superuser.",
     run,
 };
 
@@ -16,14 +16,12 @@ fn run(view: &View<'_>) -> Verdict {
     if view.cluster.old.patroni.is_none() {
         return without_patroni(view);
     }
-    let superuser = &view.cluster.old.superuser;
     let mut problems = Vec::new();
     let mut has_facts = false;
     for node in &view.old {
         for session in node.server().into_iter().flat_map(|server| &server.patroni_sessions) {
             has_facts = true;
-            let is_usual = session.client_addr.is_empty() && session.user == *superuser;
-            if session.let_in || is_usual {
+            if session.let_in {
                 continue;
             }
             let way = match session.client_addr.as_str() {
@@ -33,7 +31,7 @@ fn run(view: &View<'_>) -> Verdict {
             problems.push(Problem::error(
                 format!("node {} on {}", node.spec.name, node.spec.host),
                 format!("Patroni connects as \"{}\"{way}, and the fence would reject it", session.user),
-                "Upgrade pgleap-agent on that host and restart it. Patroni's role must be a superuser.",
+                CHECK.hint,
             ));
         }
     }
@@ -51,12 +49,8 @@ mod tests {
         let mut case = healthy().under_patroni();
         case.expect_none("patroni-sessions");
         case.server(1).patroni_sessions[0].client_addr = "127.0.0.1".into();
-        // An older agent.
-        case.expect("patroni-sessions", Error, "node ledger-old-2 on db2: Patroni connects as");
-        case.server(1).patroni_sessions[0].let_in = true;
-        case.server(1).patroni_sessions[0].user = "patroni".into();
         case.expect_none("patroni-sessions");
-        case.server(0).patroni_sessions[0].user = "patroni".into();
-        case.expect("patroni-sessions", Error, "connects as \"patroni\"");
+        case.server(1).patroni_sessions[0].let_in = false;
+        case.expect("patroni-sessions", Error, "node ledger-old-2 on db2: Patroni connects as");
     }
 }

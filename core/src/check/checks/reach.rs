@@ -133,14 +133,7 @@ fn to_old_node(subject: String, reach: &ReachFacts) -> Option<Problem> {
 /// Reports if the network blocks connections to the new primary. That server usually is not running yet, so
 /// a refused connection proves that the address is reachable.
 fn to_new_leader(subject: String, reach: &ReachFacts) -> Option<Problem> {
-    // Released agents send only libpq's text.
-    let by_text = || {
-        let error = reach.replication_error.to_lowercase();
-        ["timeout", "timed out", "no route", "unreachable", "could not translate", "not known"]
-            .iter()
-            .any(|sign| error.contains(sign))
-    };
-    reach.unreachable.unwrap_or_else(by_text).then(|| {
+    reach.unreachable.then(|| {
         Problem::error(
             subject,
             format!("the new primary's address is unreachable: {}", reach.replication_error),
@@ -157,7 +150,7 @@ mod tests {
     #[test]
     fn the_old_leader_must_reach_the_new_one() {
         let mut case = healthy();
-        case.old(0).reach[0].replication_error = "connection timed out".into();
+        case.old(0).reach[0].unreachable = true;
         case.expect(
             "reach",
             Error,
@@ -165,7 +158,7 @@ mod tests {
         );
         // Only the primary needs it.
         let mut case = healthy();
-        case.old(1).reach[0].replication_error = "connection timed out".into();
+        case.old(1).reach[0].unreachable = true;
         case.expect_none("reach");
     }
 
@@ -207,14 +200,7 @@ mod tests {
     fn the_new_primary_may_refuse_but_must_be_reachable() {
         let mut case = healthy();
         case.expect_none("reach");
-        case.seed(1).reach[2].replication_error =
-            "connection to server at 10.0.0.3 failed: timeout expired".into();
-        case.expect("reach", Error, "from host db4 to 10.0.0.3:5432");
-        // The agent's verdict takes precedence over the text.
-        case.seed(1).reach[2].unreachable = Some(false);
-        case.expect_none("reach");
-        case.seed(1).reach[2].replication_error = "Zeitüberschreitung".into();
-        case.seed(1).reach[2].unreachable = Some(true);
+        case.seed(1).reach[2].unreachable = true;
         case.expect("reach", Error, "from host db4 to 10.0.0.3:5432");
     }
 }

@@ -23,8 +23,11 @@ fn run(view: &View<'_>) -> Verdict {
     view.facts.replies.get(host)?;
     let subject = format!("host {host}");
     let Some(facts) = view.snapshot() else {
-        let message = "the agent does not support the method \"snapshot\"";
-        return Some(vec![Problem::error(subject, message, "Update the agent.")]);
+        return Some(vec![Problem::error(
+            subject,
+            "the agent did not ask the provider",
+            "Run the check again.",
+        )]);
     };
     if let Some(error) = &facts.error {
         let detail = Some(error.detail.trim_end_matches('.')).filter(|detail| !detail.is_empty());

@@ -83,6 +83,17 @@ async fn decision_stands_if_the_target_was_opened_or_is_seen_open() {
 }
 
 #[tokio::test]
+async fn target_whose_agent_is_of_another_release_is_not_lost() {
+    let fixture = Fixture::new().await;
+    let coordinator = decided(&fixture, 1000).await;
+    fixture.second.run_other_release();
+    poll("it waits for the update", || waits_for(&coordinator, "9.9.9")).await;
+    abandon(&coordinator, "h2").await;
+    poll("it is refused", || waits_with(&coordinator, Code::DecisionNotRevertible, "the new primary")).await;
+    assert_eq!(coordinator.operation().traffic.writer, Side::New);
+}
+
+#[tokio::test]
 async fn opened_target_keeps_its_decision_and_is_not_waited_for() {
     let fixture = Fixture::new().await;
     fixture.second.answer("resume", vec![Answer::Away; 1000]);

@@ -11,18 +11,15 @@ pub(in crate::check) const CHECK: Check = Check {
     name: "remote-access",
     methods: Method::REMOTE,
     needs: &[Need::Agents, Need::RemoteOld],
-    verifies: "The agents support remote nodes and have their client programs, and each remote primary can connect to the other primary and to itself.",
+    verifies: "The agents have the client programs of the remote nodes, and each remote primary can connect to the other primary and to itself.",
     why: "A subscription connects from the server, not from the agent. A remote subscriber adds tables through a connection to itself.",
-    hint: "Update the agents, install the client programs, or allow the connection in the provider's firewall.",
+    hint: "Install the client programs, or allow the connection in the provider's firewall.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let mut problems = Vec::from_iter(view.outdated_agents().map(|host| {
-        Problem::error(format!("host {host}"), "the agent does not support remote nodes", "Update the agent.")
-    }));
-    let Some(primaries) = Primary::all(view) else { return (!problems.is_empty()).then_some(problems) };
-    for primary in primaries {
+    let mut problems = Vec::new();
+    for primary in Primary::all(view)? {
         let Primary { side, node, remote, .. } = &primary;
         if !remote.programs_error.is_empty() {
             problems.push(Problem::error(

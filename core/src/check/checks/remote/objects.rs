@@ -90,8 +90,6 @@ fn describe(kind: Kind, method: Method) -> (&'static str, &'static str) {
             "foreign servers have user mappings, whose passwords cannot be read",
             "Create the mappings on the new cluster yourself.",
         ),
-        Kind::Unspecified => {
-            ("a newer agent reports objects that cannot be replicated", "Update the coordinators.")
-        }
+        Kind::Unspecified => ("objects of an unknown kind cannot be replicated", "Report this as a bug."),
     }
 }

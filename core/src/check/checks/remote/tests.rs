@@ -26,14 +26,6 @@ fn every_check_that_applies_runs_and_only_the_limits_need_consent() {
 }
 
 #[test]
-fn an_older_agent_gets_no_plan() {
-    let mut case = of_file(REMOTE);
-    case.facts.replies.values_mut().for_each(|reply| reply.knows_remote_nodes = false);
-    case.expect("remote-access", Error, "does not support remote nodes");
-    assert!(crate::plan::build(&case.cluster, &case.facts, "o", "pgleap_0123ab").is_err());
-}
-
-#[test]
 fn only_a_primary_that_is_yet_to_come_may_refuse_connections() {
     let [between, leaving] = [of_file(REMOTE), of_file(&leaving_remote())].map(|mut case| {
         let target = Some(case.cluster.reach_back(&case.cluster.new.nodes[0]));

@@ -28,7 +28,7 @@ fn incomplete_facts_fail_the_check_and_give_no_plan() {
     let healthy = facts(&mut of_file(SNAPSHOT)).clone().unwrap();
     let error = Diagnostic::unspecified("no credentials").with_detail("None was found.");
     for (given, words) in [
-        (None, "does not support"),
+        (None, "did not ask"),
         (Some(SnapshotFacts { error: Some(error), ..healthy.clone() }), "no credentials (None was found)"),
         (Some(SnapshotFacts { source_id: String::new(), ..healthy.clone() }), "did not report"),
         (Some(SnapshotFacts { engine_version: String::new(), ..healthy }), "did not report"),

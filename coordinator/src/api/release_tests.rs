@@ -1,0 +1,117 @@
+//! What commands and operations do while an agent is of another release.
+
+use pgleap_common::tls::Role;
+use pgleap_proto::Code;
+use pgleap_proto::agent::Verb;
+use pgleap_proto::fleet::*;
+use pgleap_proto::states::OperationState;
+use pgleap_proto::traffic::Side;
+
+use super::acceptable;
+use super::tests::{diagnostic, events_until, start};
+use super::traffic_tests::{ready, switch, to};
+use super::unknown_status::tests::until;
+use crate::testing::fixture::{Fixture, held_up};
+
+/// The hosts that the status reports as being of another release.
+fn mismatching(status: &OperationStatus) -> Vec<&str> {
+    let problems = status.problems.iter().filter(|problem| problem.code.parse() == Ok(Code::AgentTooOld));
+    problems.map(|problem| problem.subject.as_str()).collect()
+}
+
+#[tokio::test]
+async fn agent_of_a_standby_prevents_a_switchover_and_a_rollback_until_it_is_updated() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[2].inspected(fixture.facts("db1"));
+    let everything = acceptable();
+    for (side, name) in [(Side::New, "new"), (Side::Old, "old")] {
+        let pauses = || fixture.agents[0].moved().iter().filter(|moved| moved.call == "pause").count();
+        let pauses_before = pauses();
+        fixture.agents[3].run_other_release();
+        let status = until(&mut client, |status| mismatching(status) == ["db4"]).await.operations.remove(0);
+        assert_eq!(status.code, Code::AgentTooOld.to_string(), "{status:#?}");
+        assert!(status.needs_attention && status.problems.len() == 1, "{status:#?}");
+        assert!(
+            status.next.starts_with("pgleap status") && !status.next.contains("switchover"),
+            "{}",
+            status.next
+        );
+        assert!(["db4", "9.9.9", env!("CARGO_PKG_VERSION")].iter().all(|part| status.reason.contains(part)));
+        assert_eq!(super::blockers::tests::summary(&status.blockers), [(Code::AgentTooOld, String::new())]);
+
+        let request = to(side, &format!("{name}-0"), &everything);
+        let dry_run = TrySwitchoverRequest {
+            name: "ledger".into(),
+            to: side.into(),
+            accept: request.accept.clone(),
+            list_blockers: false,
+        };
+        for refused in
+            [client.switchover(request).await.unwrap_err(), client.try_switchover(dry_run).await.unwrap_err()]
+        {
+            let error = diagnostic(&refused);
+            assert!(error.is(Code::AgentTooOld) && error.message.contains("db4"), "{error:?}");
+        }
+        assert_eq!(pauses(), pauses_before);
+
+        fixture.agents[3].update();
+        until(&mut client, |status| {
+            !status.needs_attention && status.blockers.iter().all(|one| !one.accept.is_empty())
+        })
+        .await;
+        let switched = switch(&mut client, to(side, &format!("{name}-1"), &everything)).await;
+        assert_eq!(switched.traffic.unwrap().writer, name);
+    }
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn no_step_starts_until_every_agent_is_updated() {
+    let fixture = Fixture::movable().await;
+    let go = held_up(&fixture, 2, "upgrade.upgrade");
+    let serving = fixture.serve().await;
+    let mut client = fixture.client(&serving, Role::Operator).await;
+    client.apply_fleet(fixture.apply()).await.unwrap();
+    client.start(start("s-1")).await.unwrap();
+    let upgrader = &fixture.agents[2];
+    until(&mut client, |_| upgrader.acts(Verb::Do).iter().any(|step| step == "upgrade.upgrade")).await;
+
+    fixture.agents[1].run_other_release();
+    until(&mut client, |status| mismatching(status) == ["db2"]).await;
+    let steps_before = upgrader.acts(Verb::Do);
+    go.send(true).unwrap();
+    let waits = |status: &OperationStatus| status.code.parse() == Ok(Code::AgentTooOld);
+    let status = until(&mut client, waits).await.operations.remove(0);
+    assert!(status.is(OperationState::Running) && status.reason.contains("db2"), "{status:#?}");
+    assert_eq!(upgrader.acts(Verb::Do), steps_before);
+
+    fixture.agents[1].update();
+    events_until(&mut client, "ledger", "waiting").await;
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn check_and_start_report_an_agent_of_another_release() {
+    let fixture = Fixture::new().await;
+    fixture.agents[3].run_other_release();
+    let serving = fixture.serve().await;
+    let mut client = fixture.client(&serving, Role::Operator).await;
+    client.apply_fleet(fixture.apply()).await.unwrap();
+
+    let mut events =
+        client.check(CheckRequest { cluster: "ledger".into(), quick: true }).await.unwrap().into_inner();
+    let mut found = Vec::new();
+    while let Some(event) = events.message().await.unwrap() {
+        if let Some(check_event::Kind::Finding(finding)) = event.kind
+            && finding.check == "agents"
+        {
+            found.push((finding.severity(), finding.subject, finding.code));
+        }
+    }
+    assert_eq!(found, [(finding::Severity::Error, "host db4".to_owned(), Code::AgentTooOld.to_string())]);
+
+    let error = diagnostic(&client.start(start("s-1")).await.unwrap_err());
+    assert!(error.is(Code::AgentTooOld) && error.message.contains("db4"), "{error:?}");
+    serving.stop().await;
+}
