@@ -1,4 +1,4 @@
-//! Code shared by pgleap's binaries: mutual TLS, the SQL that agents run and plans show, quoting, Patroni's
+//! Code shared by pgleap's binaries: mutual TLS, the protocol number, the SQL that agents run and plans show, quoting, Patroni's
 //! REST API, systemd integration, extension versions and failpoints. Wire formats belong in `pgleap-proto`.
 
 pub mod connection_limit;
@@ -11,6 +11,7 @@ pub mod http_server;
 pub mod metrics;
 pub mod patroni;
 pub mod pg_version;
+pub mod protocol;
 pub mod provider;
 pub mod quote;
 pub mod service;

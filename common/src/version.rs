@@ -6,7 +6,7 @@ pub use git_version::git_version;
 /// `git archive` replaces this placeholder with the commit; see `.gitattributes`.
 const ARCHIVED_COMMIT: &str = "$Format:%h$";
 
-/// Returns the version and commit of the calling binary, such as `0.4.0 (1a2b3c4)`.
+/// Returns the version and commit of the calling binary, such as `1.2.3 (1a2b3c4)`.
 ///
 /// Use it only in a `main.rs`: the crate that expands it is rebuilt after every commit.
 #[macro_export]

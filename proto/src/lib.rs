@@ -77,7 +77,3 @@ pub use generated::pgleap::traffic::v1 as traffic;
 
 /// The address of an [`agent::Arrival`] or an [`agent::Route`] over a unix socket.
 pub const SOCKET: &str = "socket";
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}

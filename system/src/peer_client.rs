@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use pgleap_common::protocol::{self, Refusal};
 use pgleap_common::tls::{self, Role, TlsIdentity};
 use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::agent::peer_client::PeerClient;
@@ -31,8 +33,33 @@ pub async fn connect(address: &str, host: &str, identity: &TlsIdentity) -> Resul
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
+/// As [`connect`], to an agent of any release. It may refuse every call except `Leadership`.
+pub async fn connect_for_leadership(
+    address: &str,
+    host: &str,
+    identity: &TlsIdentity,
+) -> Result<PeerClient<Channel>> {
+    reach(address, host, identity).await.map(PeerClient::new)
+}
+
 /// As [`connect`], for any service.
-pub async fn channel(address: &str, host: &str, identity: &TlsIdentity) -> Result<Channel> {
+pub fn channel<'a>(
+    address: &'a str,
+    host: &'a str,
+    identity: &'a TlsIdentity,
+) -> BoxFuture<'a, Result<Channel>> {
+    Box::pin(async move {
+        let mut channel = reach(address, host, identity).await?;
+        match protocol::greet(&mut channel).await {
+            Ok(()) => Ok(channel),
+            Err(Refusal::Mismatch(error)) => Err(error.into()),
+            Err(Refusal::Unnumbered) => Err(Refusal::of_unnumbered(&protocol::agent_of(host), None).into()),
+            Err(Refusal::Failed(status)) => Err(refused(host, "could not connect to the agent", &status)),
+        }
+    })
+}
+
+async fn reach(address: &str, host: &str, identity: &TlsIdentity) -> Result<Channel> {
     open(address, host, identity).await.map_err(|error| {
         error.with_code(Code::PeerAgentUnreachable).with_hint(format!(
             "Check that pgleap-agent is running there, that the fleet file has its address, that the network \
@@ -74,10 +101,6 @@ pub fn refused(host: &str, context: &str, status: &Status) -> StepError {
             StepError::new(Code::PeerAgentUnreachable, status.message())
                 .with_detail("The connection was lost.")
                 .with_hint("Retry when that agent is running again.")
-        }
-        None if status.code() == tonic::Code::Unimplemented => {
-            StepError::new(Code::AgentTooOld, "its agent is of an earlier release")
-                .with_hint(format!("Update the agent on host {host}."))
         }
         None => StepError::unspecified(status.message()),
     };

@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use pgleap_common::protocol::{self, Gate, Release};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::pooler::Poolers;
 use pgleap_host::state::fencing_tokens::FencingTokens;
@@ -91,7 +92,7 @@ struct Host {
 
 /// A server that has bound its port, but does not serve yet.
 pub struct Server {
-    router: Router<Stack<RefusalLog, Identity>>,
+    router: Router<Stack<RefusalLog, Stack<Gate, Identity>>>,
     listener: TcpListener,
     identity: TlsIdentity,
     address: SocketAddr,
@@ -144,6 +145,7 @@ impl Server {
         })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let gate = Gate::new(protocol::agent_of(&config.host), Release::current());
         let host = Arc::new(Host { config, journal });
         let throughput = ThroughputServer::new(throughput::ThroughputService {
             host: host.clone(),
@@ -171,6 +173,7 @@ impl Server {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let router = bounds::server()
+            .layer(gate)
             .layer(RefusalLog::default())
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

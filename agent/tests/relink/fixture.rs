@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::{Stream, StreamExt as _};
 use pgleap_agent::relink;
+use pgleap_common::protocol::{self, Gate, Release};
 use pgleap_common::tls::{Role, TlsFiles, server_name};
 use pgleap_proto::agent::peer_server::{Peer, PeerServer};
 use pgleap_proto::agent::{
@@ -159,6 +160,7 @@ impl Fixture {
         let incoming = tls.incoming(listener);
         tokio::spawn(
             tonic::transport::Server::builder()
+                .layer(Gate::new(protocol::agent_of("db3"), Release::current()))
                 .add_service(PeerServer::new(service))
                 .serve_with_incoming(incoming),
         );

@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
@@ -208,37 +209,39 @@ impl Rest {
         Ok(())
     }
 
-    async fn send(
-        &self,
+    fn send<'a>(
+        &'a self,
         method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<(StatusCode, Bytes), RestError> {
-        let unreachable = |why: String| RestError::Unreachable { at: self.address.to_string(), why };
-        let sending = async {
-            let tcp = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
-            let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;
-            let confidential = self.tls.is_some() || is_local(&tcp);
-            // Patroni needs the password only for changes.
-            if !confidential && self.authorization.is_some() && method != Method::GET {
-                let (at, what) = (self.address.to_string(), format!("{method} {path}"));
-                return Err(RestError::PlaintextPassword { at, what });
-            }
-            let request = self.request(method, path, body, confidential);
-            let request = request.map_err(|error| unreachable(error.to_string()))?;
-            match &self.tls {
-                None => exchange(tcp, request, MAX_BYTES).await.map_err(unreachable),
-                Some(config) => {
-                    exchange_over_tls(tcp, (config.clone(), &self.address.host), request, MAX_BYTES)
-                        .await
-                        .map_err(unreachable)
+        path: &'a str,
+        body: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<(StatusCode, Bytes), RestError>> {
+        Box::pin(async move {
+            let unreachable = |why: String| RestError::Unreachable { at: self.address.to_string(), why };
+            let sending = async {
+                let tcp = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
+                let tcp = tcp.map_err(|error| unreachable(error.to_string()))?;
+                let confidential = self.tls.is_some() || is_local(&tcp);
+                // Patroni needs the password only for changes.
+                if !confidential && self.authorization.is_some() && method != Method::GET {
+                    let (at, what) = (self.address.to_string(), format!("{method} {path}"));
+                    return Err(RestError::PlaintextPassword { at, what });
                 }
+                let request = self.request(method, path, body, confidential);
+                let request = request.map_err(|error| unreachable(error.to_string()))?;
+                match &self.tls {
+                    None => exchange(tcp, request, MAX_BYTES).await.map_err(unreachable),
+                    Some(config) => {
+                        exchange_over_tls(tcp, (config.clone(), &self.address.host), request, MAX_BYTES)
+                            .await
+                            .map_err(unreachable)
+                    }
+                }
+            };
+            match tokio::time::timeout(REQUEST_TIMEOUT, sending).await {
+                Ok(response) => response,
+                Err(_) => Err(unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
             }
-        };
-        match tokio::time::timeout(REQUEST_TIMEOUT, sending).await {
-            Ok(response) => response,
-            Err(_) => Err(unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))),
-        }
+        })
     }
 
     fn request(

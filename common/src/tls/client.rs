@@ -16,6 +16,7 @@ use tower_service::Service;
 
 use super::identity::H2;
 use super::{Role, TlsIdentity, server_name};
+use crate::protocol::Release;
 use pgleap_proto::bounds;
 
 /// The endpoint for a `host:port`. Its scheme is "http", because pgleap adds TLS itself and not through
@@ -23,7 +24,9 @@ use pgleap_proto::bounds;
 pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
     let https = Endpoint::from_shared(format!("https://{address}"))?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(https.uri().clone());
-    Ok(endpoint.http2_max_header_list_size(bounds::MAX_ANSWER_HEADER_BYTES))
+    endpoint
+        .http2_max_header_list_size(bounds::MAX_ANSWER_HEADER_BYTES)
+        .user_agent(Release::current().user_agent())
 }
 
 impl TlsIdentity {

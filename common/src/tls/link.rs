@@ -10,11 +10,13 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codegen::http::header::{HeaderValue, USER_AGENT};
 use tonic::codegen::http::uri::{Authority, Scheme, Uri};
 use tonic::codegen::http::{Request, Response};
 use tower_service::Service;
 
 use super::{Role, TlsIdentity, server_name};
+use crate::protocol::Release;
 use pgleap_proto::bounds;
 
 /// A connection to one server.
@@ -22,6 +24,7 @@ use pgleap_proto::bounds;
 pub struct Link {
     requests: SendRequest<Body>,
     authority: Authority,
+    user_agent: HeaderValue,
 }
 
 /// How often an idle connection is probed, and the timeout of a probe.
@@ -59,7 +62,8 @@ impl TlsIdentity {
         tokio::spawn(async move { drop(connection.await) });
         let authority =
             origin.authority().cloned().ok_or_else(|| std::io::Error::other("the address has no host"))?;
-        Ok(Link { requests, authority })
+        let user_agent = Release::current().user_agent().parse().map_err(std::io::Error::other)?;
+        Ok(Link { requests, authority, user_agent })
     }
 }
 
@@ -82,6 +86,7 @@ impl Service<Request<Body>> for Link {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (mut head, body) = request.into_parts();
+        head.headers.insert(USER_AGENT, self.user_agent.clone());
         // Clients name the path only.
         let mut uri = head.uri.into_parts();
         (uri.scheme, uri.authority) = (Some(Scheme::HTTPS), Some(self.authority.clone()));

@@ -10,7 +10,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{ObserveReply, ObserveRequest};
 use tonic::{Request, Status};
 
-use super::agents::{AgentCalls, Agents};
+use super::agents::{AgentCalls, Agents, Unreachable};
 use super::task::propose;
 use crate::explain::{explain_status, no_response};
 use crate::raft::{ProposeError, Raft};
@@ -47,11 +47,6 @@ fn ended_operations(state: &State, operations: Vec<String>) -> Vec<String> {
     operations.into_iter().filter(ended).collect()
 }
 
-/// Whether the host takes part in an operation with remote nodes. An older agent would take them for local ones.
-fn meets_remote_nodes(state: &State, host: &str) -> bool {
-    state.active().any(|one| one.plan.has_remote() && one.plan.steps.iter().any(|step| step.host == host))
-}
-
 /// The coordinator that makes the handshake, and the log that records it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Handshake<'a> {
@@ -61,7 +56,12 @@ pub(super) struct Handshake<'a> {
 }
 
 /// A handshake before a single call of the API, which an agent would refuse after a restart.
-pub(crate) async fn greet<T>(raft: &Raft, agents: &Agents, by: &str, at: &OnHost<T>) -> Result<(), String> {
+pub(crate) async fn greet<T>(
+    raft: &Raft,
+    agents: &Agents,
+    by: &str,
+    at: &OnHost<T>,
+) -> Result<(), Unreachable> {
     Handshake { raft, agents, by }.greet(&at.host, &at.agent, RecordWhen::Identity).await.map(drop)
 }
 
@@ -73,25 +73,17 @@ impl Handshake<'_> {
         host: &str,
         address: &str,
         record: RecordWhen,
-    ) -> Result<VerifiedAgent, String> {
+    ) -> Result<VerifiedAgent, Unreachable> {
+        let unreachable = |why| Unreachable::new(host, address, why);
         // One handshake at a time: two replies of one agent could otherwise reach the log in the wrong order
         // and look like two agents.
         let turn = self.agents.turn(host);
         let _turn = turn.lock().await;
         loop {
             let known = self.raft.latest().state.agents.get(host).cloned();
-            let HelloReply { identity, remembers, version, operations, knows_remote_nodes, .. } =
+            let HelloReply { identity, remembers, operations, .. } =
                 self.ask(host, address, HelloRequest { known: known.clone(), offers: true }).await?;
-            let Some(seen) = identity else {
-                return Err(format!(
-                    "pgleap-agent {version} does not report its identity and must be updated"
-                ));
-            };
-            if !knows_remote_nodes && meets_remote_nodes(&self.raft.latest().state, host) {
-                return Err(format!(
-                    "pgleap-agent {version} does not support remote nodes and must be updated"
-                ));
-            }
+            let seen = identity.ok_or_else(|| unreachable("its reply has no identity".to_owned()))?;
             let meant = Meant::from(&seen);
             let same = |known: &AgentIdentity| remembers && Meant::from(known) == meant;
             let recorded = match (&known, record) {
@@ -104,11 +96,10 @@ impl Handshake<'_> {
                 match self.propose(Command::AgentSeen { host, known, seen, remembers }).await {
                     Ok(()) => {}
                     Err(ProposeError::Rejected(Rejection::OtherAgentKnown { .. })) => continue,
-                    Err(error) => return Err(error.to_string()),
+                    Err(error) => return Err(unreachable(error.to_string())),
                 }
             }
-            let client = self.agents.client_meaning(host, address, &meant).await;
-            let mut client = client.map_err(|unreachable| unreachable.cause)?;
+            let mut client = self.agents.client_meaning(host, address, &meant).await?;
             let operations = ended_operations(&self.raft.latest().state, operations);
             if !operations.is_empty()
                 && let Err(status) = client.forget(ForgetRequest { operations }).await
@@ -130,8 +121,8 @@ impl Handshake<'_> {
         refused.code() == NOT_MEANT && self.greet(host, address, RecordWhen::Identity).await.is_ok()
     }
 
-    async fn ask(self, host: &str, address: &str, hello: HelloRequest) -> Result<HelloReply, String> {
-        let mut client = self.agents.client(host, address).await.map_err(|unreachable| unreachable.cause)?;
+    async fn ask(self, host: &str, address: &str, hello: HelloRequest) -> Result<HelloReply, Unreachable> {
+        let mut client = self.agents.client(host, address).await?;
         let mut hello = Request::new(hello);
         hello.set_timeout(HELLO_TIMEOUT);
         let answered = tokio::time::timeout(HELLO_TIMEOUT, client.hello(hello)).await;
@@ -141,7 +132,7 @@ impl Handshake<'_> {
             Err(_) => no_response(HELLO_TIMEOUT),
         };
         self.agents.forget(host, address);
-        Err(cause)
+        Err(Unreachable::new(host, address, cause))
     }
 
     /// Returns a node's state. The handshake comes first because an agent responds only to callers that know

@@ -5,9 +5,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pgleap_common::protocol::{self, Refusal};
 use pgleap_common::tls::{KeepAlive, Role, TlsIdentity};
 use pgleap_proto::Diagnostic;
 use pgleap_proto::MAX_MESSAGE_BYTES;
+use pgleap_proto::agent::HelloRequest;
 use pgleap_proto::agent::agent_client::AgentClient;
 use pgleap_proto::agent::databases_client::DatabasesClient;
 use pgleap_proto::agent::tasks_client::TasksClient;
@@ -23,7 +25,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::errors::unreachable_code;
 use super::offers::Offered;
-use crate::explain::explain;
+use crate::explain::{explain, explain_status};
 use crate::raft::Raft;
 
 /// Longest wait for a connection.
@@ -36,21 +38,44 @@ const KEEPALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeo
 const MAX_CONCURRENT_INSPECTIONS: usize = 16;
 
 /// An agent could not be called.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the agent on host \"{host}\" at {address} is unreachable: {cause}")]
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[error("{}", self.diagnostic().message)]
 pub struct Unreachable {
     /// Host name.
     pub host: String,
     /// `host:port`
     pub address: String,
-    /// What the network or TLS reported.
-    pub cause: String,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// Why an agent could not be called.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum Cause {
+    /// What the network, TLS or the handshake reported.
+    #[error("{0}")]
+    Connection(String),
+    /// The agent has another protocol number.
+    #[error("{}", .0.message)]
+    Mismatch(Diagnostic),
 }
 
 impl Unreachable {
+    /// For an agent that has not answered as expected.
+    pub fn new(host: &str, address: &str, why: String) -> Unreachable {
+        Unreachable { host: host.to_owned(), address: address.to_owned(), cause: Cause::Connection(why) }
+    }
+
     /// The error as users see it.
     pub fn diagnostic(&self) -> Diagnostic {
-        Diagnostic::new(unreachable_code(&self.cause), self.to_string())
+        let Unreachable { host, address, cause } = self;
+        match cause {
+            Cause::Connection(why) => Diagnostic::new(
+                unreachable_code(why),
+                format!("the agent on host \"{host}\" at {address} is unreachable: {why}"),
+            ),
+            Cause::Mismatch(error) => error.clone(),
+        }
     }
 }
 
@@ -75,7 +100,7 @@ pub type IsClosed = Box<dyn Fn() -> bool + Send + Sync>;
 #[tonic::async_trait]
 pub trait Connect: fmt::Debug + Send + Sync {
     /// Connects to the agent of `host`. The error says why it could not.
-    async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), String>;
+    async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), Cause>;
 }
 
 /// The connections of one coordinator to its agents.
@@ -86,6 +111,8 @@ pub struct Agents {
     /// One lock for each host, held during a handshake with its agent.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     links: Mutex<HashMap<(String, String), (Link, IsClosed)>>,
+    /// By host, the error of each agent that had another protocol number at the last attempt to connect.
+    mismatches: Mutex<HashMap<String, Diagnostic>>,
     offered: Mutex<Offered>,
     inspecting: Semaphore,
 }
@@ -93,20 +120,19 @@ pub struct Agents {
 impl Agents {
     /// Connects with the certificate in `tls`. Calls name the group that `raft` belongs to.
     pub fn new(tls: TlsIdentity, raft: Raft) -> Agents {
-        Agents { identity: Some(tls.clone()), ..Agents::over(Network(tls), raft) }
+        Agents { identity: Some(tls.clone()), ..Agents::over(Network { tls, raft: raft.clone() }, raft) }
     }
 
     /// Connects through `connect`, for simulations.
     pub fn over(connect: impl Connect + 'static, raft: Raft) -> Agents {
-        let connect = Box::new(connect);
-        let (turns, links, offered) = (Mutex::default(), Mutex::default(), Mutex::default());
         Agents {
             identity: None,
-            connect,
+            connect: Box::new(connect),
             raft,
-            turns,
-            links,
-            offered,
+            turns: Mutex::default(),
+            links: Mutex::default(),
+            mismatches: Mutex::default(),
+            offered: Mutex::default(),
             inspecting: Semaphore::new(MAX_CONCURRENT_INSPECTIONS),
         }
     }
@@ -197,6 +223,10 @@ impl Agents {
             return Ok(link.clone());
         }
         let connected = self.connect.connect(host, address).await;
+        match &connected {
+            Err(Cause::Mismatch(error)) => self.mismatches().insert(host.to_owned(), error.clone()),
+            Ok(_) | Err(Cause::Connection(_)) => self.mismatches().remove(host),
+        };
         let (link, is_closed) = connected.map_err(|cause| Unreachable {
             host: host.to_owned(),
             address: address.to_owned(),
@@ -204,6 +234,15 @@ impl Agents {
         })?;
         self.links().insert(key, (link.clone(), is_closed));
         Ok(link)
+    }
+
+    /// The error of the last attempt to connect to this host, if its agent had another protocol number.
+    pub fn mismatch(&self, host: &str) -> Option<Diagnostic> {
+        self.mismatches().get(host).cloned()
+    }
+
+    fn mismatches(&self) -> MutexGuard<'_, HashMap<String, Diagnostic>> {
+        self.mismatches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Drops a connection that failed. The next call reconnects, and reports why if that fails.
@@ -229,15 +268,39 @@ impl fmt::Debug for Agents {
 
 /// Connects over the network.
 #[derive(Debug)]
-struct Network(TlsIdentity);
+struct Network {
+    tls: TlsIdentity,
+    raft: Raft,
+}
 
 #[tonic::async_trait]
 impl Connect for Network {
-    async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), String> {
-        let connecting = self.0.link(address, Role::Agent, host, KEEPALIVE);
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-        let link = connected.map_err(|_| "timed out".to_owned())?.map_err(|e| explain(&e))?;
-        let same = link.clone();
-        Ok((Link::new(link), Box::new(move || same.is_closed())))
+    async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), Cause> {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.open(host, address)).await;
+        connected.map_err(|_| Cause::Connection("timed out".to_owned()))?
+    }
+}
+
+impl Network {
+    async fn open(&self, host: &str, address: &str) -> Result<(Link, IsClosed), Cause> {
+        let connected = self.tls.link(address, Role::Agent, host, KEEPALIVE).await;
+        let mut link = connected.map_err(|error| Cause::Connection(explain(&error)))?;
+        match protocol::greet(&mut link).await {
+            Ok(()) => Ok((Link::new(link.clone()), Box::new(move || link.is_closed()))),
+            Err(Refusal::Mismatch(error)) => Err(Cause::Mismatch(error)),
+            Err(Refusal::Unnumbered) => {
+                let version = self.version(Link::new(link)).await;
+                Err(Cause::Mismatch(Refusal::of_unnumbered(&protocol::agent_of(host), version.as_deref())))
+            }
+            Err(Refusal::Failed(status)) => Err(Cause::Connection(explain_status(&status))),
+        }
+    }
+
+    /// The version of an agent without a protocol number. Without `offers`, it would let every agent read its rows.
+    async fn version(&self, link: Link) -> Option<String> {
+        let caller = Caller { group: self.raft.latest().group.id.clone(), meant: None };
+        let mut client = AgentClient::with_interceptor(link, caller);
+        let reply = client.hello(HelloRequest { known: None, offers: true }).await;
+        Some(reply.ok()?.into_inner().version)
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use pgleap_common::protocol::{self, Refusal};
 use pgleap_common::tls::{self, Role, TlsIdentity};
 use pgleap_proto::MAX_MESSAGE_BYTES;
 use pgleap_proto::raft::raft_client::RaftClient;
@@ -242,7 +243,12 @@ pub(super) async fn client(address: &str, identity: &TlsIdentity) -> Result<Raft
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT);
     let channel = identity.connect(&endpoint, Role::Coordinator, "").await;
-    let channel = channel.map_err(|error| format!("{address}: {}", explain(&error)))?;
+    let mut channel = channel.map_err(|error| format!("{address}: {}", explain(&error)))?;
+    protocol::greet(&mut channel).await.map_err(|refusal| match refusal {
+        Refusal::Mismatch(error) => error.message,
+        Refusal::Unnumbered => Refusal::of_unnumbered(&protocol::coordinator_at(address), None).message,
+        Refusal::Failed(status) => format!("{address}: {}", explain_status(&status)),
+    })?;
     Ok(RaftClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES))

@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{BoxFuture, LocalBoxFuture};
+use pgleap_common::protocol::{self, Gate, Release};
 use pgleap_common::service;
 use pgleap_common::tls::{Peer, Role, TlsError, TlsFiles, TlsIdentity};
 use pgleap_proto::bounds::{self, MAX_MESSAGE_BYTES};
@@ -308,6 +310,7 @@ impl Coordinator {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let router = bounds::server()
+            .layer(Gate::new(protocol::coordinator_at(&advertise), Release::current()))
             .layer(tower::layer::layer_fn(deadline::Deadline))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -392,8 +395,13 @@ enum Exit {
 }
 
 /// Opens and runs a coordinator until `shutdown`.
-pub async fn serve(config: ServeConfig, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
-    Coordinator::open(config).await?.run(shutdown).await
+///
+/// The futures are boxed so that they are compiled with this crate's optimization, and not with the caller's.
+pub fn serve(
+    config: ServeConfig,
+    shutdown: BoxFuture<'static, ()>,
+) -> LocalBoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(async move { Coordinator::open(config).await?.run(shutdown).await })
 }
 
 #[cfg(test)]

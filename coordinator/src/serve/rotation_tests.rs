@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use jiff::Timestamp;
+use pgleap_common::protocol::{self, Gate, Release};
 use pgleap_common::tls;
 use pgleap_proto::agent::HelloRequest;
 use pgleap_proto::bounds;
@@ -158,6 +159,7 @@ async fn reconnect_presents_the_current_certificate() {
     let serve = |identity: TlsIdentity, listener: TcpListener| {
         let (stop, stopped) = oneshot::channel::<()>();
         let server = bounds::server()
+            .layer(Gate::new(protocol::agent_of("h1"), Release::current()))
             .add_service(pgleap_proto::agent::agent_server::AgentServer::new(Services(agent.clone())))
             .serve_with_incoming_shutdown(identity.incoming(listener), async move { drop(stopped.await) });
         (stop, tokio::spawn(server))

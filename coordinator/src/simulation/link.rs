@@ -19,7 +19,7 @@ use tower::Service;
 use super::agent::AgentModel;
 use super::network::transmit;
 use super::sim::Shared;
-use crate::driver::{Connect, IsClosed, Link};
+use crate::driver::{Cause, Connect, IsClosed, Link};
 use crate::testing::service::Services;
 
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,14 +48,14 @@ impl Network {
 
 #[tonic::async_trait]
 impl Connect for Network {
-    async fn connect(&self, host: &str, _address: &str) -> Result<(Link, IsClosed), String> {
+    async fn connect(&self, host: &str, _address: &str) -> Result<(Link, IsClosed), Cause> {
         let (sim, from) = (&self.sim, &self.from);
         if !transmit(sim, from, host).await {
             tokio::time::sleep(CONNECT_TIMEOUT).await;
-            return Err("timed out".to_owned());
+            return Err(Cause::Connection("timed out".to_owned()));
         }
         if sim.hosts[host].incarnation().is_none() {
-            return Err("connection refused".to_owned());
+            return Err(Cause::Connection("connection refused".to_owned()));
         }
         let wire =
             Wire { sim: sim.clone(), from: from.clone(), to: host.to_owned(), incarnation: self.incarnation };

@@ -3,6 +3,7 @@
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use pgleap_common::protocol::{self, Gate, Release};
 use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::agent::agent_server::{Agent, AgentServer};
 use pgleap_proto::agent::{
@@ -18,6 +19,7 @@ use pgleap_proto::traffic::*;
 use pgleap_proto::{Code, Diagnostic};
 use tonic::transport::server::{Router, Server};
 use tonic::{Request, Response, Status};
+use tower::layer::util::{Identity, Stack};
 
 use super::steps::done;
 
@@ -100,8 +102,14 @@ pub trait Backend: Clone + Send + Sync + 'static {
 pub struct Services<B>(pub B);
 
 /// A server with both services.
-pub fn router(backend: impl Backend) -> Router {
+pub fn router(backend: impl Backend) -> Router<Stack<Gate, Identity>> {
+    router_of(Release::current(), backend)
+}
+
+/// As [`router`], for an agent of any release.
+pub fn router_of(release: Release, backend: impl Backend) -> Router<Stack<Gate, Identity>> {
     Server::builder()
+        .layer(Gate::new(protocol::agent_of(backend.host()), release))
         .add_service(AgentServer::new(Services(backend.clone())))
         .add_service(TrafficServer::new(Services(backend)))
 }
@@ -161,7 +169,6 @@ impl<B: Backend> Agent for Services<B> {
             remembers: self.0.handshake(request.into_inner().known),
             identity: Some(self.0.identity()),
             operations: Vec::new(),
-            knows_remote_nodes: true,
         }))
     }
 

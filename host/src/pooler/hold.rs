@@ -67,7 +67,7 @@ impl PrimaryPoller<'_> {
         let node = required(&self.leader.node, "node")?;
         let client = match self.client.take() {
             Some(client) => client,
-            None => peer_client::connect(&self.leader.agent, &node.host, self.tls).await?,
+            None => peer_client::connect_for_leadership(&self.leader.agent, &node.host, self.tls).await?,
         };
         let request = LeadershipRequest { node: Some(node.clone()) };
         let reply = self.client.insert(client).leadership(request).await;

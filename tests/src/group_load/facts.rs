@@ -90,7 +90,7 @@ fn reach(cluster: &SwarmCluster, target: &Conninfo) -> ReachFacts {
         replication_error: text,
         sql_diagnostic: error.clone(),
         replication_diagnostic: error,
-        unreachable: Some(false),
+        unreachable: false,
         passwordless: false,
     }
 }
