@@ -173,7 +173,11 @@ pub trait WithContext<T> {
 
 impl<T, E: Error + 'static> WithContext<T> for std::result::Result<T, E> {
     fn with_context<D: Display>(self, context: impl FnOnce() -> D) -> Result<T> {
-        self.map_err(|error| StepError::from_error(&error).context(context()))
+        // There are thousands of instances, and `map_err` would add two functions to each.
+        match self {
+            Ok(value) => Ok(value),
+            Err(error) => Err(StepError::from_error(&error).context(context())),
+        }
     }
 }
 

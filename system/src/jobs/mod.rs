@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pgleap_common::failpoint;
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
@@ -136,37 +137,43 @@ impl Jobs {
     /// As [`Jobs::run`], and passes each line to `observe` (for progress). If a program rewrites its progress
     /// in place (lines that end with a carriage return), `observe` gets every line, but only the newest is
     /// logged.
-    pub async fn run_observed(
-        &self,
-        name: &str,
-        program: &Program,
-        observe: &mut (dyn for<'l> FnMut(&'l str) + Send),
-    ) -> Result<()> {
-        let record = self.record(name)?;
-        let child = self.start_or_join(name, &record, program).await?;
-        let step = self.directory.file_name().unwrap_or_default().to_string_lossy();
-        failpoint::reach_of(failpoint::JOB_STARTED, &step)
-            .await
-            .with_context(|| "could not monitor a job")?;
-        // Details, hints and the output of other workers follow the line with the cause.
-        let mut first_error = None;
-        let mut observe = |line: &str| {
-            if first_error.is_none()
-                && [": error: ", "ERROR: ", "FATAL: ", "PANIC: "].iter().any(|mark| line.contains(mark))
-            {
-                first_error = Some(line.to_owned());
-            }
-            observe(line);
-        };
-        let (ended, last) = self.follow(name, &record, program, child, &mut observe).await?;
-        let (code, status) = match ended {
-            Exit::Code(0) => return Ok(()),
-            Exit::Code(code) => (Code::ProgramFailed, format!("exit code {code}")),
-            Exit::Signal(signal) => (Code::ProgramKilled, format!("signal {signal}")),
-        };
-        let cause = first_error.or_else(|| last.back().cloned()).unwrap_or_else(|| "no output".to_owned());
-        Err(StepError::new(code, format!("{} failed ({status}): {}", program.path.display(), cause.trim()))
+    pub fn run_observed<'a>(
+        &'a self,
+        name: &'a str,
+        program: &'a Program,
+        observe: &'a mut (dyn for<'l> FnMut(&'l str) + Send),
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let record = self.record(name)?;
+            let child = self.start_or_join(name, &record, program).await?;
+            let step = self.directory.file_name().unwrap_or_default().to_string_lossy();
+            failpoint::reach_of(failpoint::JOB_STARTED, &step)
+                .await
+                .with_context(|| "could not monitor a job")?;
+            // Details, hints and the output of other workers follow the line with the cause.
+            let mut first_error = None;
+            let mut observe = |line: &str| {
+                if first_error.is_none()
+                    && [": error: ", "ERROR: ", "FATAL: ", "PANIC: "].iter().any(|mark| line.contains(mark))
+                {
+                    first_error = Some(line.to_owned());
+                }
+                observe(line);
+            };
+            let (ended, last) = self.follow(name, &record, program, child, &mut observe).await?;
+            let (code, status) = match ended {
+                Exit::Code(0) => return Ok(()),
+                Exit::Code(code) => (Code::ProgramFailed, format!("exit code {code}")),
+                Exit::Signal(signal) => (Code::ProgramKilled, format!("signal {signal}")),
+            };
+            let cause =
+                first_error.or_else(|| last.back().cloned()).unwrap_or_else(|| "no output".to_owned());
+            Err(StepError::new(
+                code,
+                format!("{} failed ({status}): {}", program.path.display(), cause.trim()),
+            )
             .with_evidence(last))
+        })
     }
 
     /// Terminates the job if it is running, and waits until it has exited. Sends SIGTERM to its process group,

@@ -11,6 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -164,21 +165,25 @@ impl Program {
         self.run_reading(pipe.with_context(|| "could not create a pipe")?.into()).await
     }
 
-    async fn run_reading(&self, input: Stdio) -> Result<Printed> {
-        self.check()?;
-        let starting = || format!("could not start \"{}\"", self.path.display());
-        let (status, stdout, stderr) =
-            in_flight::uncancellable(self.clone().perform(input)).await.with_context(starting)??;
-        let [stdout, stderr] = [stdout, stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
-        if status.success() {
-            return Ok(Printed { stdout, stderr });
-        }
-        let cause = stderr.lines().chain(stdout.lines()).find(|line| !line.trim().is_empty()).unwrap_or("");
-        let lines: Vec<&str> = stderr.lines().chain(stdout.lines()).collect();
-        let last = lines.get(lines.len().saturating_sub(EVIDENCE_LINES)..).unwrap_or_default();
-        let code = if status.signal().is_some() { Code::ProgramKilled } else { Code::ProgramFailed };
-        Err(StepError::new(code, format!("{} failed ({status}): {}", self.path.display(), cause.trim()))
-            .with_evidence(last.iter().copied()))
+    fn run_reading<'a>(&'a self, input: Stdio) -> BoxFuture<'a, Result<Printed>> {
+        Box::pin(async move {
+            self.check()?;
+            let starting = || format!("could not start \"{}\"", self.path.display());
+            let (status, stdout, stderr) =
+                in_flight::uncancellable(self.clone().perform(input)).await.with_context(starting)??;
+            let [stdout, stderr] =
+                [stdout, stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+            if status.success() {
+                return Ok(Printed { stdout, stderr });
+            }
+            let cause =
+                stderr.lines().chain(stdout.lines()).find(|line| !line.trim().is_empty()).unwrap_or("");
+            let lines: Vec<&str> = stderr.lines().chain(stdout.lines()).collect();
+            let last = lines.get(lines.len().saturating_sub(EVIDENCE_LINES)..).unwrap_or_default();
+            let code = if status.signal().is_some() { Code::ProgramKilled } else { Code::ProgramFailed };
+            Err(StepError::new(code, format!("{} failed ({status}): {}", self.path.display(), cause.trim()))
+                .with_evidence(last.iter().copied()))
+        })
     }
 
     /// Reads the start of the output of a program that changes nothing, and terminates it if it prints more.
