@@ -5,7 +5,7 @@
     state: "{{ agent_package_state }}"
   when: agent_package | length == 0
   register: agent_from_repository
-  notify: Restart pgleap agent
+  notify: "{{ agent_package_handlers }}"
 
 - name: Install the package file from the control host
   when: agent_package | length > 0
@@ -50,7 +50,7 @@
         - ansible_facts.os_family == 'Debian'
         - agent_copy.stat.exists
       register: agent_from_deb
-      notify: Restart pgleap agent
+      notify: "{{ agent_package_handlers }}"
 
     - name: Install the package (RHEL)
       ansible.builtin.dnf:
@@ -60,4 +60,4 @@
         - ansible_facts.os_family == 'RedHat'
         - agent_copy.stat.exists
       register: agent_from_rpm
-      notify: Restart pgleap agent
+      notify: "{{ agent_package_handlers }}"

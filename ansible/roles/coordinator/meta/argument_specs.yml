@@ -49,7 +49,7 @@ argument_specs:
         description: Directory of the certificates role on the control host. Defaults to `certificates_dir`.
         type: path
   upgrade:
-    short_description: Upgrades one coordinator, transferring leadership first
+    short_description: Upgrades the coordinators of the play together
     options: *options
   uninstall:
     short_description: Removes a coordinator from the host

@@ -5,7 +5,7 @@
     state: "{{ coordinator_package_state }}"
   when: coordinator_package | length == 0
   register: coordinator_from_repository
-  notify: Restart pgleap coordinator
+  notify: "{{ coordinator_package_handlers }}"
 
 - name: Install the package file from the control host
   when: coordinator_package | length > 0
@@ -50,7 +50,7 @@
         - ansible_facts.os_family == 'Debian'
         - coordinator_copy.stat.exists
       register: coordinator_from_deb
-      notify: Restart pgleap coordinator
+      notify: "{{ coordinator_package_handlers }}"
 
     - name: Install the package (RHEL)
       ansible.builtin.dnf:
@@ -60,4 +60,4 @@
         - ansible_facts.os_family == 'RedHat'
         - coordinator_copy.stat.exists
       register: coordinator_from_rpm
-      notify: Restart pgleap coordinator
+      notify: "{{ coordinator_package_handlers }}"

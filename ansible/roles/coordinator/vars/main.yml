@@ -20,8 +20,9 @@ coordinator_ask:
   - --tls-dir
   - "{{ coordinator_certificates_dir }}/issued/operator-{{ coordinator_operator }}"
   - --coordinator
-  - "{{ [coordinator_endpoint, coordinator_others] | select | join(',') }}"
+  - "{{ [coordinator_endpoint if inventory_hostname in coordinator_hosts else '', coordinator_others] | select | join(',') }}"
 coordinator_package_state: present
+coordinator_package_handlers: [Restart pgleap coordinator]
 coordinator_package_changed: >-
   {{ [coordinator_from_repository | default({}), coordinator_from_deb | default({}), coordinator_from_rpm | default({})]
   | selectattr('changed', 'defined') | selectattr('changed') | length > 0 }}
