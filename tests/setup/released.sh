@@ -1,9 +1,7 @@
 #!/usr/bin/env bash
 # Builds the binaries of the releases in tests/releases from this repository's history, caches them, and links them as
 # target/released/COMMIT. Run it after the build, whose dependencies it reuses.
-#
-#   released.sh            all releases, and the packages of the last one in target/packages
-#   released.sh newest     only the binaries of the last one
+# It also puts the packages of the last release into target/packages.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -27,7 +25,7 @@ build() {
     rm -rf "$work"/target/debug/{build,.fingerprint}/pgleap-*
     find "$target/debug/deps" -maxdepth 1 -type f -name '*.*' -print0 2>/dev/null | xargs -0 -r cp -l -t "$work/target/debug/deps"
     logged "build release $commit" env -C "$work/source" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$work/target" \
-        "${CARGO:-cargo}" build --locked --workspace --features tokio/test-util --bin pgleap --bin pgleap-agent
+        "${CARGO:-cargo}" build --locked --workspace --exclude pgleap-aws --features tokio/test-util --bin pgleap --bin pgleap-agent
     mkdir -p "$cache/$commit.new"
     cp "$work/target/debug/pgleap" "$work/target/debug/pgleap-agent" "$cache/$commit.new/"
     mv -T "$cache/$commit.new" "$cache/$commit"
@@ -43,13 +41,14 @@ package() {
     git -C "$top" archive "$commit" | tar x -C "$work"
     mkdir -p "$work/target/debug"
     cp "$cache/$commit/pgleap" "$cache/$commit/pgleap-agent" "$work/target/debug/"
+    # No test runs the release's pgleap-aws, but its package needs one.
+    cp "$target/debug/pgleap-aws" "$work/target/debug/"
     logged "package release $commit" env -u CARGO_TARGET_DIR PROFILE=dev "$work/packaging/build.sh" deb
     mv -T "$work/target/packages" "$cache/$commit/packages"
 }
 
 mkdir -p "$cache" "$target"
 commits=$(awk '/^[0-9a-f]/ { print $1 }' ../releases)
-[ "${1:-}" != newest ] || commits=$(tail -n 1 <<<"$commits")
 for commit in $commits; do
     if [ ! -x "$cache/$commit/pgleap-agent" ] && ! git -C "$top" cat-file -e "$commit^{commit}" 2>/dev/null; then
         say "release $commit is not in the history of this clone, so its test will be skipped; run: git fetch --unshallow"
@@ -63,7 +62,7 @@ for commit in $commits; do
     ln -sfn "$cache/$commit" "$target/released/$commit"
 done
 
-if [ $# -eq 0 ] && [ -d "$cache/$commit" ]; then
+if [ -d "$cache/$commit" ]; then
     exec 9>"$cache/.lock-$commit"
     flock 9
     [ -d "$cache/$commit/packages" ] || package "$commit"

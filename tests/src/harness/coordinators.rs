@@ -164,13 +164,19 @@ impl Fleet {
     /// Stops a member with SIGTERM, as systemd does, and starts it again with the program that is installed
     /// now.
     pub async fn restart_member(&mut self, member: u64) -> Result<()> {
+        self.stop_member(member)?;
+        self.revive_member(member).await
+    }
+
+    /// Stops a member with SIGTERM.
+    pub fn stop_member(&mut self, member: u64) -> Result<()> {
         let process = match member {
             1 => self.coordinator.as_mut(),
             _ => self.others.get_mut(usize::try_from(member - 2)?).and_then(|other| other.process.as_mut()),
         };
         let process = process.with_context(|| format!("coordinator {member} is not running"))?;
         ensure!(process.terminate(), "coordinator {member} did not exit after SIGTERM");
-        self.revive_member(member).await
+        Ok(())
     }
 
     /// Starts a member that was killed, and waits until it has contact with its leader.

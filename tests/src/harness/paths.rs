@@ -85,7 +85,7 @@ impl Binaries {
     pub fn own(&self, name: &str) -> Result<PathBuf> {
         let path = self.setting("PGLEAP_PROGRAMS").map_or(self.profile_dir.as_path(), Path::new).join(name);
         if !path.is_file() {
-            bail!("{} is missing: run `cargo build --workspace --bins` first", path.display());
+            bail!("{} is missing: run `make build build-tests` first", path.display());
         }
         Ok(path)
     }

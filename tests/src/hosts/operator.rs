@@ -19,6 +19,8 @@ pub struct Operator<'h> {
     hosts: &'h Hosts,
     coordinators: String,
     tls: PathBuf,
+    /// The release whose command line the operator uses. `None` for the current one.
+    pub release: Option<&'static str>,
 }
 
 impl<'h> Operator<'h> {
@@ -26,12 +28,20 @@ impl<'h> Operator<'h> {
     pub fn of(hosts: &'h Hosts, inventory: &Inventory) -> Operator<'h> {
         let address = |name: &String| format!("{}:7430", hosts.machine(name).address);
         let coordinators = inventory.coordinators.iter().map(address).collect::<Vec<_>>().join(",");
-        Operator { hosts, coordinators, tls: inventory.certificates.join("issued/operator-ansible") }
+        Operator {
+            hosts,
+            coordinators,
+            tls: inventory.certificates.join("issued/operator-ansible"),
+            release: None,
+        }
     }
 
     /// Runs a command, and returns what it printed.
     pub fn pgleap(&self, arguments: &[&str]) -> Result<String> {
-        let mut command = Command::new(self.hosts.binaries.own("pgleap")?);
+        let mut command = Command::new(match self.release {
+            Some(release) => self.hosts.binaries.target_dir().join("released").join(release).join("pgleap"),
+            None => self.hosts.binaries.own("pgleap")?,
+        });
         command
             .args(arguments)
             .env("PGLEAP_COORDINATOR", &self.coordinators)

@@ -1,4 +1,5 @@
-//! Every scenario belongs to exactly one group of `.config/nextest.toml`, and every group has a make target.
+//! Every scenario belongs to exactly one group of `.config/nextest.toml`, and every group has a make target and
+//! runs in CI.
 //! All targets share one build.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,6 +8,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 const CONFIG: &str = include_str!("../../../.config/nextest.toml");
+const SLICES: &str = include_str!("../../slices");
+const PROJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const MAKEFILE: &str = include_str!("../../../Makefile");
 
 /// Returns the prefixes of the scenario names that each group selects.
@@ -68,12 +71,22 @@ fn every_group_has_a_make_target() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn every_group_runs_in_ci_or_in_the_rotation() -> Result<()> {
+    let lines = SLICES.lines().filter(|line| !line.starts_with('#'));
+    let rotating = lines.filter_map(|line| line.split(' ').next());
+    let mut covered: Vec<&str> = rotating.chain(["quick", "ci"]).collect();
+    covered.sort_unstable();
+    assert_eq!(groups(CONFIG)?.into_keys().collect::<Vec<_>>(), covered);
+    Ok(())
+}
+
 /// A feature that only tests enable makes `make test` rebuild every crate that `make demo` has built.
 #[test]
 fn tests_enable_no_further_features() -> Result<()> {
     let crates = |edges: &str| -> Result<BTreeSet<String>> {
-        let arguments = ["tree", "--frozen", "--workspace", "--prefix=none", "--format={p} {f}", edges];
-        let tree = Command::new(env!("CARGO")).args(arguments).output()?;
+        let arguments = ["tree", "--frozen", "--prefix=none", "--format={p} {f}", edges];
+        let tree = Command::new(env!("CARGO")).current_dir(PROJECT).args(arguments).output()?;
         ensure!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
         Ok(String::from_utf8(tree.stdout)?.lines().map(|line| line.replace(" (*)", "")).collect())
     };

@@ -2,7 +2,6 @@
 //! itself is upgraded and one host loses power.
 //!
 //! Verifies that:
-//! - the current packages upgrade those of the newest release;
 //! - neither a dry run nor a second run of the playbook changes anything;
 //! - servers that the agent started run in their own service, and survive a restart and the removal of the agent;
 //! - the journal can be filtered by operation name;
@@ -14,7 +13,7 @@ use pgleap_tests::harness::{eventually, skip};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 
 /// Parent of the data directories on every host.
-const DATA: &str = "/var/lib/postgresql";
+pub const DATA: &str = "/var/lib/postgresql";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Result<()> {
@@ -35,7 +34,7 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
     let fleet = Operator::of(&hosts, &inventory);
     old_cluster(&hosts)?;
     let file = hosts.directory.path().join("fleet.toml");
-    std::fs::write(&file, fleet_file(&hosts)?)?;
+    std::fs::write(&file, fleet_file(&hosts)?.text())?;
     fleet.pgleap(&["fleet", "apply", &file.display().to_string()])?;
     fleet.pgleap(&["check", "ledger"])?;
     fleet.pgleap(&["start", "ledger"])?;
@@ -64,7 +63,7 @@ async fn upgrade_of_real_hosts_survives_power_failure_and_pgleap_upgrade() -> Re
 }
 
 /// Upgrades to this revision of the current version. The daemons must then run its binaries.
-async fn upgrade(hosts: &Hosts, inventory: &Inventory, revision: u32) -> Result<()> {
+pub async fn upgrade(hosts: &Hosts, inventory: &Inventory, revision: u32) -> Result<()> {
     let upgraded = inventory.play(hosts, "upgrade", revision, &[]).await?;
     ensure!(upgraded.changed > 0, "nothing was upgraded:\n{}", upgraded.output);
     let version = env!("CARGO_PKG_VERSION");
@@ -83,9 +82,9 @@ async fn upgrade(hosts: &Hosts, inventory: &Inventory, revision: u32) -> Result<
     Ok(())
 }
 
-/// Runs the playbook in check mode, installs the newest release, upgrades that, and runs the playbook again.
+/// Runs the playbook in check mode, for real, and again.
 #[tokio::test(flavor = "multi_thread")]
-async fn packages_upgrade_the_newest_release() -> Result<()> {
+async fn installation_can_be_repeated() -> Result<()> {
     if let Some(why) = impossible()? {
         skip(&format!("cannot create containers: {why}"));
         return Ok(());
@@ -98,16 +97,7 @@ async fn packages_upgrade_the_newest_release() -> Result<()> {
             .ssh("test ! -e /usr/bin/pgleap-agent -a ! -e /etc/pgleap")
             .context("a dry run has changed something")?;
     }
-    match hosts.binaries.setting("PGLEAP_RELEASED_PACKAGES") {
-        Some(version) => {
-            inventory.play_version(hosts, "install", version, &[]).await?;
-            upgrade(hosts, inventory, 1).await?;
-        }
-        None => {
-            skip("the packages of the newest release are not built; run `make setup-releases`");
-            inventory.play(hosts, "install", 1, &[]).await?;
-        }
-    }
+    inventory.play(hosts, "install", 1, &[]).await?;
     for more in [&[][..], &["--check"]] {
         let again = inventory.play(hosts, "install", 1, more).await?;
         ensure!(again.changed == 0, "a second run changes something:\n{}", again.output);
@@ -158,7 +148,7 @@ fn new_bin(hosts: &Hosts) -> Result<String> {
 }
 
 /// Starts the packaged PostgreSQL 15 on the first host, and a client that writes continuously.
-fn old_cluster(hosts: &Hosts) -> Result<()> {
+pub fn old_cluster(hosts: &Hosts) -> Result<()> {
     let address = &hosts.machine("h1").address;
     let net = address.rsplit_once('.').context("an address")?.0.to_owned();
     let bin = "/usr/lib/postgresql/15/bin";
@@ -197,7 +187,7 @@ EOF
     Ok(())
 }
 
-fn fleet_file(hosts: &Hosts) -> Result<String> {
+pub fn fleet_file(hosts: &Hosts) -> Result<FleetFile> {
     let node = |name: &str, host: &str, major: u32, seed: &str| NodeEntry {
         name: name.into(),
         host: host.into(),
@@ -210,7 +200,7 @@ fn fleet_file(hosts: &Hosts) -> Result<String> {
     };
     let seed = format!("{DATA}/15/main");
     let old_bin = "/usr/lib/postgresql/15/bin";
-    let file = FleetFile {
+    Ok(FleetFile {
         hosts: hosts.machines.iter().map(|m| (m.name.clone(), format!("{}:7432", m.address))).collect(),
         cluster: "ledger".into(),
         old_version: 15,
@@ -223,6 +213,5 @@ fn fleet_file(hosts: &Hosts) -> Result<String> {
         new: vec![node("n1", "h2", 18, &seed), node("n2", "h3", 18, &seed)],
         guard: guard(),
         ..FleetFile::default()
-    };
-    Ok(file.text())
+    })
 }

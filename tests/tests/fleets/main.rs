@@ -52,6 +52,7 @@ mod hosts;
 mod hosts_one_server;
 mod hosts_patroni;
 mod hosts_reference;
+mod hosts_update;
 mod idle_primary;
 mod import_cycles;
 mod jobs_and_types;

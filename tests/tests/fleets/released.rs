@@ -1,32 +1,32 @@
-//! An operation that a release started continues with the current binaries. After a switchover, coordinators and agents
-//! are replaced one at a time, as the playbook does, and must read everything that the release stored.
+//! An operation that a release started continues with the current binaries, which open the directories that the
+//! release's coordinators and agents wrote.
 //!
 //! For every release in `tests/releases`, verifies that:
-//! - the operation keeps its state, write owner and history, whichever binaries have been replaced;
-//! - a rollback works with the release's agents, and another switchover once all are replaced;
+//! - the operation keeps its state, write owner and history;
+//! - while releases are mixed, the status names the host and both releases, a switchover is refused, replication
+//!   continues, and neither writers nor readers notice;
+//! - the release's SQL is migrated without losing a statement, and a switchover is refused until then;
 //! - the release's command line works throughout;
-//! - the release's SQL is migrated without losing a statement, and not during a switchover;
-//! - every transaction exists exactly once on every server, and none fails once all binaries are current.
+//! - every transaction exists exactly once on every server.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use pgleap_proto::Code;
 use pgleap_proto::fleet::{OperationStatus, StatusReply};
-use pgleap_tests::harness::{Binaries, skip};
+use pgleap_tests::harness::pgleap::Ran;
+use pgleap_tests::harness::{Binaries, eventually, skip};
 use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::{self, ACCEPT, SWITCHOVER_TIMEOUT, Side};
 
 use crate::released_sql::{Installed, until_migrated};
 
-/// An error that clients may get in a switchover by agents of 66cae84, which do not adjust PgBouncer's settings. After
-/// the fenced primary rejects one login, PgBouncer rejects clients for a while.
-const LOGIN_RETRY_ERROR: &str = "08P01: server login has been failing, try again later (server_login_retry)";
-
 const FIRST_RELEASE: &str = "66cae84";
 
 /// Returns the newest release and the earlier ones.
-fn releases() -> Result<(&'static str, Vec<&'static str>)> {
+pub fn releases() -> Result<(&'static str, Vec<&'static str>)> {
     let lines = include_str!("../../releases").lines().filter(|line| !line.starts_with('#'));
     let mut releases: Vec<&str> = lines.filter_map(|line| line.split_whitespace().next()).collect();
     Ok((releases.pop().context("tests/releases is empty")?, releases))
@@ -34,23 +34,40 @@ fn releases() -> Result<(&'static str, Vec<&'static str>)> {
 
 #[tokio::test]
 async fn operation_of_newest_release_continues_with_current_programs() -> Result<()> {
-    continue_operation_of(releases()?.0).await
+    continue_after_switchover(releases()?.0).await
 }
 
 mod earlier {
     test_each! {
-        super::continue_operation_of, covering super::releases().unwrap().1;
+        super::continue_after_switchover, covering super::releases().unwrap().1;
         version_0_1: super::FIRST_RELEASE,
         version_0_2: "d7a66c2",
+        version_0_3: "e06a74ae",
+    }
+
+    #[tokio::test]
+    async fn version_0_2_after_a_rollback() -> anyhow::Result<()> {
+        super::continue_operation_of("d7a66c2", super::Side::Old).await
     }
 }
 
 mod before_ready {
+    use super::Unfinished::{Conversion, LogicalCopy};
+
     test_each! {
         super::continue_unfinished_upgrade;
-        conversion: false,
-        logical_copy: true,
+        conversion_of_0_2: Conversion("d7a66c2"),
+        conversion_of_0_3: Conversion("e06a74ae"),
+        logical_copy_of_0_3: LogicalCopy("e06a74ae"),
+        conversion_of_0_4: Conversion("f219aefd"),
+        logical_copy_of_0_4: LogicalCopy("f219aefd"),
     }
+}
+
+/// An upgrade that a release has started.
+enum Unfinished {
+    Conversion(&'static str),
+    LogicalCopy(&'static str),
 }
 
 fn is_built(release: &str) -> Result<bool> {
@@ -61,9 +78,12 @@ fn is_built(release: &str) -> Result<bool> {
     Ok(is_built)
 }
 
-/// The newest release is replaced after it has installed its SQL, and before the new cluster applies changes.
-async fn continue_unfinished_upgrade(is_copy: bool) -> Result<()> {
-    let release = releases()?.0;
+/// The release is replaced after it has installed its SQL, and before the new cluster applies changes.
+async fn continue_unfinished_upgrade(upgrade: Unfinished) -> Result<()> {
+    let (release, is_copy) = match upgrade {
+        Unfinished::Conversion(release) => (release, false),
+        Unfinished::LogicalCopy(release) => (release, true),
+    };
     if !is_built(release)? {
         return Ok(());
     }
@@ -95,7 +115,12 @@ async fn continue_unfinished_upgrade(is_copy: bool) -> Result<()> {
     Ok(())
 }
 
-async fn continue_operation_of(release: &str) -> Result<()> {
+async fn continue_after_switchover(release: &str) -> Result<()> {
+    continue_operation_of(release, Side::New).await
+}
+
+/// `writer` accepts writes while the release is replaced.
+async fn continue_operation_of(release: &str, writer: Side) -> Result<()> {
     if !is_built(release)? {
         return Ok(());
     }
@@ -114,51 +139,40 @@ async fn continue_operation_of(release: &str) -> Result<()> {
     let load = ledger::Options { rate: 60.0, ..ledger::Options::default() };
     scenario.load(load.clone()).await?;
     scenario.prepare_for_switchover().await?;
-    ensure!(switch_with(&scenario, &cli, "switchover").await? == Side::New, "the writes did not move");
+    switch_with(&scenario, &cli, Side::Old).await?;
+    if writer == Side::Old {
+        switch_with(&scenario, &cli, Side::New).await?;
+    }
     // Adding a member makes every member store a snapshot, so the current binaries must read the stored state as well
     // as the log.
     scenario.fleet.grow_group(3).await?;
-    let before = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
+    let reads = command(&scenario, &cli, &["switch-reads", &scenario.fleet.name, "--percent", "50"]).await?;
+    ensure!(reads.code == 0, "{}", reads.text());
+    // Whether clients have noticed the release's own switchovers is not the subject.
+    let by_the_release = scenario.stop_load().await?;
+    scenario.load(ledger::Options { first_worker: 100, ..load }).await?;
+    let readers = scenario.readers().await?;
 
-    // Followers first, and then the leader, which transfers its leadership.
-    scenario.fleet.base.install(&["pgleap", "pgleap-agent"])?;
-    let leader = scenario.fleet.leading_member().await?;
-    let others = (1..=3).filter(|member| *member != leader);
-    for member in others.chain([leader]).collect::<Vec<_>>() {
-        scenario.fleet.restart_member(member).await?;
-        same(&scenario, &before).await?;
-    }
-    ensure!(switch_with(&scenario, &cli, "reverse").await? == Side::Old, "the writes were not rolled back");
-    scenario.write_more(200).await?;
-    let installed = Installed::find(&scenario).await?;
+    let installed = Installed::find(&scenario, writer).await?;
     if let Some(installed) = &installed {
         installed.delay_migrations(&scenario).await?;
     }
-    for host in scenario.fleet.host_names() {
-        scenario.fleet.restart_agent(&host).await?;
+    replace_release(&mut scenario, &cli, writer).await?;
+    let mut objects = Default::default();
+    if let Some(installed) = &installed {
+        installed.no_statement_is_lost(&scenario).await?;
+        is_refused(&scenario, &cli, writer, Code::MigrationDelayed).await?;
+        objects = installed.completes(&scenario).await?;
     }
-    let by_the_release = scenario.stop_load().await?;
-    for record in &by_the_release {
-        let mut others = record.failures();
-        others.retain(|why| release != FIRST_RELEASE || why != LOGIN_RETRY_ERROR);
-        ensure!(others.is_empty(), "transactions failed: {others:?}");
-    }
-    scenario.load(ledger::Options { first_worker: 100, ..load }).await?;
-    scenario.write_more(50).await?;
-    let switchover = switch_with(&scenario, &cli, "switchover");
-    let (writer, objects) = match &installed {
-        Some(installed) => {
-            installed.no_statement_is_lost(&scenario).await?;
-            (
-                installed.becomes_due_during(&scenario, switchover).await?,
-                installed.completes(&scenario).await?,
-            )
-        }
-        None => (switchover.await?, Default::default()),
-    };
-    ensure!(writer == Side::New, "the writes did not move");
-    scenario.write_more(200).await?;
+    let reads = readers.stop().await?;
+    ensure!(reads.answered > 0 && reads.failures.is_empty(), "reads failed: {:?}", reads.failures);
 
+    let mut from = writer;
+    for _ in 0..if writer == Side::New { 2 } else { 3 } {
+        switch_with(&scenario, &cli, from).await?;
+        scenario.write_more(200).await?;
+        from = from.other();
+    }
     let records = scenario.stop_load().await?;
     records.iter().try_for_each(Record::none_failed)?;
     scenario.prove_both_sides(Side::New, &[by_the_release, records].concat()).await?;
@@ -170,6 +184,65 @@ async fn continue_operation_of(release: &str) -> Result<()> {
         installed.has_all_of_a_new_one(scenario.leader(Side::New), &objects).await?;
     }
     scenario.fleet.passed();
+    Ok(())
+}
+
+/// Replaces the coordinators, and then the agents, one at a time.
+async fn replace_release(scenario: &mut Scenario, cli: &Path, writer: Side) -> Result<()> {
+    let before = scenario.fleet.status(&scenario.fleet.name).await?.context("no operation")?;
+    scenario.fleet.base.install(&["pgleap", "pgleap-agent"])?;
+    scenario.fleet.stop_member(3)?;
+    scenario.fleet.start_member(3)?;
+    eventually("the release's leader to name the mismatch", SWITCHOVER_TIMEOUT, || async {
+        let members = scenario.fleet.members().await?.members;
+        Ok(members.iter().any(|member| member.problem.contains(env!("CARGO_PKG_VERSION"))).then_some(()))
+    })
+    .await?;
+    scenario.fleet.stop_member(2)?;
+    scenario.fleet.start_member(2)?;
+    scenario.fleet.restart_member(1).await?;
+    same(scenario, &before).await?;
+
+    // A switchover can do without the agent of a standby, but not while that agent runs another release.
+    let standby = scenario.fleet.new.last().context("no standby")?.name.clone();
+    is_mixed(scenario, cli, writer, &scenario.leader(writer).name).await?;
+    for host in scenario.fleet.host_names().into_iter().filter(|host| *host != standby) {
+        scenario.fleet.restart_agent(&host).await?;
+        scenario.write_more(50).await?;
+    }
+    is_mixed(scenario, cli, writer, &standby).await?;
+    scenario.fleet.restart_agent(&standby).await?;
+    let updated = scenario.fleet.wait_for("the end of the mismatch", SWITCHOVER_TIMEOUT, |status| {
+        status.problems.iter().all(|problem| problem.code != Code::AgentTooOld.to_string())
+    });
+    updated.await?;
+    same(scenario, &before).await
+}
+
+/// Verifies what holds while the agent of `host` runs the release, and the coordinators do not.
+async fn is_mixed(scenario: &Scenario, cli: &Path, writer: Side, host: &str) -> Result<()> {
+    let names_all = |message: &str| {
+        message.contains(&format!("host {host} runs pgleap 0."))
+            && message.contains(env!("CARGO_PKG_VERSION"))
+    };
+    let shown = scenario.fleet.wait_for("the mismatch", SWITCHOVER_TIMEOUT, |status| {
+        let mut problems = status.problems.iter();
+        problems.any(|problem| problem.code == Code::AgentTooOld.to_string() && names_all(&problem.message))
+    });
+    shown.await?;
+    is_refused(scenario, cli, writer, Code::AgentTooOld).await?;
+    scenario.write_more(100).await?;
+    scenario.drain(writer).await
+}
+
+/// Verifies that neither the release's command line nor the current one moves the writes.
+async fn is_refused(scenario: &Scenario, cli: &Path, writer: Side, code: Code) -> Result<()> {
+    let arguments = [switching::verb(writer), &scenario.fleet.name, "--accept", ACCEPT];
+    let ran = scenario.fleet.pgleap(&arguments).await?;
+    ensure!(ran.code != 0 && ran.text().contains(&code.to_string()), "expected {code}: {}", ran.text());
+    let ran = command(scenario, cli, &arguments).await?;
+    ensure!(ran.code != 0, "{}", ran.text());
+    ensure!(scenario.open_sides().await == [writer], "the writes have moved");
     Ok(())
 }
 
@@ -194,8 +267,9 @@ async fn same(scenario: &Scenario, before: &OperationStatus) -> Result<()> {
     Ok(())
 }
 
-/// Switches with the release's command line, and checks its `status --json`. Returns the cluster that accepts writes.
-async fn switch_with(scenario: &Scenario, cli: &std::path::Path, verb: &str) -> Result<Side> {
+/// Moves the writes away from a cluster with the release's command line, and checks its `status --json`.
+async fn switch_with(scenario: &Scenario, cli: &Path, from: Side) -> Result<()> {
+    let verb = switching::verb(from);
     let name = &scenario.fleet.name;
     let ran = command(scenario, cli, &[verb, name, "--accept", ACCEPT]).await?;
     ensure!(ran.code == 0, "{verb} exited with {}: {}", ran.code, ran.text());
@@ -203,15 +277,11 @@ async fn switch_with(scenario: &Scenario, cli: &std::path::Path, verb: &str) -> 
     let reply: StatusReply = serde_json::from_str(&shown.stdout)?;
     ensure!(reply.operations.len() == 1 && shown.code == 0, "{}", shown.text());
     let side = scenario.writer(Duration::from_secs(10)).await?;
-    scenario.poolers_point_to(side).await?;
-    Ok(side)
+    ensure!(side == from.other(), "the writes did not move");
+    scenario.poolers_point_to(side).await
 }
 
-async fn command(
-    scenario: &Scenario,
-    cli: &std::path::Path,
-    arguments: &[&str],
-) -> Result<pgleap_tests::harness::pgleap::Ran> {
+async fn command(scenario: &Scenario, cli: &Path, arguments: &[&str]) -> Result<Ran> {
     let operator = scenario.fleet.operator(arguments);
     let mut command = scenario.fleet.base.command(cli);
     command.args(arguments).envs(operator.get_envs().filter_map(|(name, value)| Some((name, value?))));

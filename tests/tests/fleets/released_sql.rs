@@ -7,7 +7,6 @@ use anyhow::{Context, Result, ensure};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::create_marker;
 use pgleap_common::statements::ddl::{self, Policy, VERSION};
-use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::{Server, eventually};
 use pgleap_tests::scenario::Scenario;
 use pgleap_tests::switching::{SWITCHOVER_TIMEOUT, Side};
@@ -29,17 +28,19 @@ const OBJECTS: &str = "SELECT string_agg(line, chr(10)) FROM ( \
 pub struct Installed {
     schema: String,
     version: i32,
+    /// The cluster that accepts writes.
+    publisher: Side,
 }
 
 impl Installed {
     /// Returns `None` if there is nothing to migrate.
-    pub async fn find(scenario: &Scenario) -> Result<Option<Installed>> {
+    pub async fn find(scenario: &Scenario, publisher: Side) -> Result<Option<Installed>> {
         let primary = scenario.leader(Side::Old);
         let schema =
             "SELECT min(schemaname::text) FROM pg_tables WHERE tablename = 'ddl' AND schemaname ~ '^pgleap'";
         let Some(schema) = primary.value("postgres", schema).await? else { return Ok(None) };
         let version = version(primary, "postgres").await?;
-        Ok((version < VERSION).then_some(Installed { schema, version }))
+        Ok((version < VERSION).then_some(Installed { schema, version, publisher }))
     }
 
     /// Makes the migration of one database fail, or ends that.
@@ -62,22 +63,22 @@ impl Installed {
         [Side::Old, Side::New].into_iter().zip(&scenario.databases).filter(|_| self.version > 1).collect()
     }
 
-    /// Call this before the agents are replaced, while the old cluster accepts writes.
+    /// Call this before the agents are replaced.
     pub async fn delay_migrations(&self, scenario: &Scenario) -> Result<()> {
         for (side, database) in self.late(scenario) {
             self.block(scenario.leader(side), database, true).await?;
         }
-        self.block(scenario.leader(Side::Old), "postgres", true).await
+        self.block(scenario.leader(self.publisher), "postgres", true).await
     }
 
     /// Each version replays what the other has recorded, and DDL keeps running while the applications' databases are
     /// migrated. Database `postgres` is left, which the status shows.
     pub async fn no_statement_is_lost(&self, scenario: &Scenario) -> Result<()> {
-        let publisher = scenario.leader(Side::Old);
+        let publisher = scenario.leader(self.publisher);
         for (side, database) in self.late(scenario) {
             until_migrated(scenario, side.other(), database).await?;
-            run_in(scenario, Side::Old, database, migrations::HISTORY).await?;
-            scenario.drain(Side::Old).await?;
+            run_in(scenario, self.publisher, database, migrations::HISTORY).await?;
+            scenario.drain(self.publisher).await?;
             ensure!(version(scenario.leader(side), database).await? == self.version, "migrated too early");
             self.block(scenario.leader(side), database, false).await?;
         }
@@ -94,50 +95,31 @@ impl Installed {
             Ok(is_migrated.then_some(()))
         });
         scenario.explain(migrated.await).await?;
-        equal(scenario, Side::Old).await?;
+        equal(scenario, self.publisher).await?;
         let shown = scenario.fleet.wait_for("the failed migration", SWITCHOVER_TIMEOUT, |status| {
             status.problems.iter().any(|problem| problem.code == "PGL-3122")
         });
         shown.await.map(drop)
     }
 
-    /// The migration of database `postgres` becomes possible between the preparation of a switchover and its pause.
-    pub async fn becomes_due_during<T>(
-        &self,
-        scenario: &Scenario,
-        switchover: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        const PREPARED: &str = "switchover.armed";
-        let source = scenario.leader(Side::Old);
-        let log = scenario.fleet.base.join(format!("log/agent-{}.log", source.name));
-        scenario.fleet.hold(COORDINATOR, PREPARED)?;
-        let meanwhile = async {
-            scenario.fleet.held(COORDINATOR, PREPARED, SWITCHOVER_TIMEOUT).await?;
-            self.block(source, "postgres", false).await?;
-            let is_migrated = eventually("an attempt to migrate", SWITCHOVER_TIMEOUT, || async {
-                let is_waiting = std::fs::read_to_string(&log)?.contains("waiting for a switchover");
-                let is_migrated = version(source, "postgres").await? == VERSION;
-                Ok((is_waiting || is_migrated).then_some(is_migrated))
-            });
-            ensure!(!is_migrated.await?, "a migration ran during the switchover");
-            scenario.fleet.release(COORDINATOR, PREPARED)
-        };
-        Ok(tokio::try_join!(switchover, meanwhile)?.0)
-    }
-
-    /// After that switchover, the migration completes. Returns the objects for [`Installed::has_all_of_a_new_one`].
+    /// Lets the migration of database `postgres` complete. Returns the objects for [`Installed::has_all_of_a_new_one`].
     pub async fn completes(&self, scenario: &Scenario) -> Result<BTreeSet<String>> {
+        self.block(scenario.leader(self.publisher), "postgres", false).await?;
         for side in [Side::Old, Side::New] {
             until_migrated(scenario, side, "postgres").await?;
         }
+        let unblocked = scenario.fleet.wait_for("the end of the migration", SWITCHOVER_TIMEOUT, |status| {
+            status.problems.iter().all(|problem| problem.code != "PGL-3122")
+        });
+        unblocked.await?;
         // Version 1 could not replicate this statement, and it replicated roles differently.
         let statements = "DO $$ DECLARE v int := 1; BEGIN CREATE TABLE shop.migrated_last AS SELECT v; END $$; \
                           CREATE ROLE migrated LOGIN PASSWORD 'new'";
         let database = &scenario.databases[0];
-        scenario.leader(Side::New).execute(database, statements).await?;
+        scenario.leader(self.publisher).execute(database, statements).await?;
         let both = "SELECT max(v)::text FROM shop.migrated_last, pg_authid WHERE rolname = 'migrated' AND rolpassword <> ''";
         let arrived = eventually("the table and the role", SWITCHOVER_TIMEOUT, || async {
-            Ok(scenario.leader(Side::Old).value(database, both).await.ok().flatten())
+            Ok(scenario.leader(self.publisher.other()).value(database, both).await.ok().flatten())
         });
         scenario.explain(arrived.await).await?;
         self.objects(scenario.leader(Side::New), database).await
