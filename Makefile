@@ -13,7 +13,8 @@ help:
 	@echo 'make test              formatting, linters, and the tests to run before each commit'
 	@echo 'make test-GROUP        one group of tests; TEST=x selects those whose name contains x, KEEP=1 keeps their fleets'
 	@echo '                       $(GROUPS)'
-	@echo 'make test-all          `make test` and every group (hours)'
+	@echo 'make test-rotating     the slice of a long group that this commit selects; repeat one with test-GROUP SLICE=i/n'
+	@echo 'make test-all          `make test` and every group (hours); it continues where it stopped'
 	@echo 'make simulate          the simulation with SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make swarm             real fleets with random features, DDL and faults: SEEDS=n seeds, starting at FIRST=k'
 	@echo 'make bench             measure a conversion and the pause of a switchover'
@@ -67,7 +68,7 @@ setup-managed: setup-compiler
 	tests/setup/servers.sh 11 14 15 18
 	tests/setup/provider.sh 11 14 15 18
 
-setup-snapshots: setup-managed
+setup-snapshots: setup-managed build-aws
 	tests/setup/servers.sh moto
 
 setup-browser:
@@ -89,24 +90,27 @@ setup-zookeeper:
 setup-vip-manager: setup-servers
 	tests/setup/servers.sh vip-manager
 
-setup-hosts: setup build-tests
+setup-hosts: setup build-tests build-aws
 	tests/setup/hosts.sh
 
-setup-newest-release: build-tests
-	tests/setup/released.sh newest
-
-setup-releases: build-tests
+setup-releases: build-tests build-aws
 	tests/setup/released.sh
 	PROFILE=dev packaging/build.sh deb 2
 
-# With --workspace, every target enables the same features, and so reuses what the others have built.
-BUILD := $(CARGO) build --workspace --bin pgleap --bin pgleap-agent
+# With all default members selected, every target enables the same features, and so reuses what the others have built.
+BUILD := $(CARGO) build --bin pgleap --bin pgleap-agent
 
-build: setup-compiler
-	$(BUILD) --bin pgleap-aws
+build: build-aws
+	$(BUILD)
+
+build-aws: setup-compiler
+	$(CARGO) build -p pgleap-aws
 
 build-tests: setup-quick
-	$(CARGO) build --workspace --bins --tests
+	$(CARGO) build --bins --tests
+
+# Preparing for incremental builds would lengthen the first one.
+demo playground: export CARGO_INCREMENTAL ?= 0
 
 demo: setup-servers
 	$(BUILD) --bin reaper --bin demo
@@ -144,17 +148,21 @@ lint-python: setup-quick
 
 lint: lint-python
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
+	$(CARGO) clippy --all-targets --all-features -- -D warnings
 
 test: lint test-quick
 
+test-aws: setup-compiler
+	$(CARGO) clippy -p pgleap-aws --all-targets -- -D warnings
+	$(CARGO) test -p pgleap-aws
+
 $(GROUPS:%=test-%): test-%: build-tests
-	tests/nextest.sh $* $(TEST)
+	tests/nextest.sh $* $(TEST) $(if $(SLICE),--partition slice:$(SLICE))
 
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
 test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
-test-ci: setup-browser setup-hosts setup-newest-release
+test-ci: setup-browser setup-hosts test-aws
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager
@@ -165,8 +173,11 @@ test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
 test-releases: setup-hosts setup-releases
 
-test-all: lint setup-snapshots setup-zookeeper setup-vip-manager setup-metrics setup-browser setup-addresses setup-neighbors setup-backups setup-versions setup-hosts setup-releases
-	tests/nextest.sh default
+test-rotating:
+	tests/slices.sh rotating
+
+test-all:
+	tests/slices.sh all
 
 simulate: export SEEDS ?= 500
 simulate: export FIRST ?= 1
@@ -182,30 +193,30 @@ swarm: setup setup-versions setup-managed build-tests
 	done
 
 bench: setup setup-addresses
-	$(CARGO) build --release --workspace --features benchmarks --bins
+	$(CARGO) build --release --features benchmarks --bins
 	$(CARGO) run --release --features benchmarks --bin bench -- upgrade secrets large
 	$(CARGO) run --release --features benchmarks --bin bench_tables
-	$(CARGO) build --workspace --bins --tests
+	$(CARGO) build --bins --tests
 	PGLEAP_PROGRAMS=$(CURDIR)/target/release tests/nextest.sh default --no-capture \
 		-E 'binary(=fleets) & test(/^(clients|other_ways|virtual_addresses|by_hand)::/)'
 
 bench-scale: PROFILE ?= release
 bench-scale: setup-servers setup-compiler
-	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
+	$(CARGO) build --profile $(PROFILE) --features benchmarks --bins
 	$(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- scale $(ROWS)
 
 bench-apply: PROFILE ?= release
 bench-apply: setup-servers setup-compiler
-	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
+	$(CARGO) build --profile $(PROFILE) --features benchmarks --bins
 	$(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- reads cached prewarm
 
 bench-copy: PROFILE ?= release
 bench-copy: setup-servers setup-compiler
-	$(CARGO) build --profile $(PROFILE) --workspace --features benchmarks --bins
+	$(CARGO) build --profile $(PROFILE) --features benchmarks --bins
 	peer=$$(tests/setup/newest.sh /usr/bin/pgcopydb) && PATH="$${peer%/*}:$$PATH" $(CARGO) run --profile $(PROFILE) --features benchmarks --bin bench -- copy
 
 bench-idle: setup-servers
-	$(CARGO) build --release --workspace --features benchmarks --bins
+	$(CARGO) build --release --features benchmarks --bins
 	$(CARGO) run --release --features benchmarks --bin bench -- idle
 
 bench-group: setup-servers
@@ -227,7 +238,7 @@ lint-ansible:
 clean:
 	$(CARGO) clean
 
-.PHONY: help build build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-all
+.PHONY: help build build-aws build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-aws test-rotating test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-managed setup-snapshots setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
-.PHONY: setup-pglogical setup-newest-release setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-pglogical setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -20,6 +20,6 @@ trap 'rm -rf "$PGLEAP_SAVED_FLEETS" "$PGLEAP_TEMPLATES"' EXIT
 [ "$EUID" != 0 ] || chown pgleap-test "$PGLEAP_TEMPLATES"
 
 status=0
-"${nextest:?run make setup}" nextest run --workspace --run-ignored all --profile "$profile" "$@" || status=$?
+"${nextest:?run make setup}" nextest run --run-ignored all --profile "$profile" "$@" || status=$?
 [ ! -f "$report" ] || awk -v profile="$profile" -v status=$status -v report="$report" -f tests/summary.awk "$report"
 exit $status
