@@ -1,7 +1,7 @@
 //! The heartbeat: every second, the primary that accepts writes updates its own marker row in every database.
 //!
 //! It never writes while the primary is fenced. It writes only under the lock of
-//! [`crate::switchover::may_write`], and every task that fences the primary takes the same lock.
+//! [`fence::may_write`], and every task that fences the primary takes the same lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_common::statements;
+use pgleap_host::fence;
 use pgleap_postgres::shared;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
@@ -52,7 +53,7 @@ impl HeartbeatWriter {
         if sql::in_recovery(any).await? {
             return Ok(None);
         }
-        let Some(_may) = crate::switchover::may_write(node, any).await? else {
+        let Some(_may) = fence::may_write(node, any).await? else {
             return Ok(None);
         };
         Ok(Some(self.write(node, tag, side, databases).await.into_iter().collect()))

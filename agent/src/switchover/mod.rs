@@ -68,7 +68,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use pgleap_common::tls::TlsIdentity;
-use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
     BlockersReply, BlockersRequest, CarryReply, CarryRequest, Cluster, FenceReply, FenceRequest, FollowReply,
@@ -111,22 +110,6 @@ fn retriable(error: StepError) -> StepError {
 
 /// The hint for an error whose fix is shown by `pgleap status`.
 const STATUS_HINT: &str = "Run \"pgleap status\" to see what to do, then retry the switchover.";
-
-/// Allows the agent itself to write to a node that accepts writes. The node cannot be fenced while this value
-/// exists.
-#[derive(Debug)]
-pub struct MayWrite {
-    _held: OwnedMutexGuard<()>,
-}
-
-/// Whether the agent itself may write to a primary, for example a heartbeat. Returns `None` if the primary is
-/// fenced, since nothing may be written after the mark of a switchover. After an error it may not write
-/// either.
-pub async fn may_write(node: &Node, session: &pgleap_postgres::sql::Session) -> Result<Option<MayWrite>> {
-    let held = pgleap_host::fence::hold(node).await;
-    let state = pgleap_host::fence::state_by(session).await?;
-    Ok((!state.keeps_writes_out()).then_some(MayWrite { _held: held }))
-}
 
 /// What one operation has prepared on this host. Source and target are on different hosts, except in tests,
 /// in small fleets and with remote nodes.

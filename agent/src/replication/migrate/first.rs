@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pgleap_common::statements::ddl::migrate as statements;
-use pgleap_host::fence;
+use pgleap_host::fence::{self, may_write};
 use pgleap_host::upgrade::altered_settings::{self, Change, NOTICE_PREFIX, Outcome};
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::node::Node;
@@ -14,7 +14,6 @@ use pgleap_system::wait::Wait;
 
 use super::{Migration, Progress};
 use crate::replication::globals::{self, Link};
-use crate::switchover::may_write;
 
 /// The application's DDL waits behind the locks of the migration.
 const SESSION_SETTINGS: &str = "SET lock_timeout = '200ms'; SET synchronous_commit = local";

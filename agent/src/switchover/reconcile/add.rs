@@ -3,6 +3,7 @@
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_common::units::count;
+use pgleap_host::fence::may_write;
 use pgleap_postgres::run_as;
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::agent::{OfferedRowsReply, OfferedRowsRequest, OfferedTable};
@@ -12,7 +13,6 @@ use pgleap_system::peer_client;
 
 use super::{LocalTable, name_of, open, reconciled_row, sequences, texts};
 use crate::replication::view::View;
-use crate::switchover::may_write;
 use crate::switchover::sessions::Database;
 
 pub(super) async fn run(view: &View, tls: &TlsIdentity, commit: bool) -> Result<CarryReply> {
