@@ -8,7 +8,7 @@
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::PoolerEntry;
-use pgleap_tests::harness::postgres::{APP, PASSWORD};
+use pgleap_tests::harness::postgres::APP;
 use pgleap_tests::harness::{connect, eventually, skip};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger, Target};
@@ -18,6 +18,7 @@ use crate::hosts::{DATA, fleet_file, old_cluster, upgrade};
 use crate::released::releases;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
+const PASSWORD: &str = "ledger";
 const POOLER_PORT: u16 = 6432;
 const FAILPOINTS: &str = "/var/lib/pgleap/coordinator";
 

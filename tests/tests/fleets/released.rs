@@ -24,6 +24,8 @@ use pgleap_tests::switching::{self, ACCEPT, SWITCHOVER_TIMEOUT, Side};
 use crate::released_sql::{Installed, until_migrated};
 
 const FIRST_RELEASE: &str = "66cae84";
+/// Its SQL is migrated only in the phase `route`.
+const SECOND_RELEASE: &str = "d7a66c2";
 
 /// Returns the newest release and the earlier ones.
 pub fn releases() -> Result<(&'static str, Vec<&'static str>)> {
@@ -41,13 +43,13 @@ mod earlier {
     test_each! {
         super::continue_after_switchover, covering super::releases().unwrap().1;
         version_0_1: super::FIRST_RELEASE,
-        version_0_2: "d7a66c2",
+        version_0_2: super::SECOND_RELEASE,
         version_0_3: "e06a74ae",
     }
 
     #[tokio::test]
     async fn version_0_2_after_a_rollback() -> anyhow::Result<()> {
-        super::continue_operation_of("d7a66c2", super::Side::Old).await
+        super::continue_operation_of(super::SECOND_RELEASE, super::Side::Old).await
     }
 }
 
@@ -56,7 +58,7 @@ mod before_ready {
 
     test_each! {
         super::continue_unfinished_upgrade;
-        conversion_of_0_2: Conversion("d7a66c2"),
+        conversion_of_0_2: Conversion(super::SECOND_RELEASE),
         conversion_of_0_3: Conversion("e06a74ae"),
         logical_copy_of_0_3: LogicalCopy("e06a74ae"),
         conversion_of_0_4: Conversion("f219aefd"),
@@ -107,10 +109,14 @@ async fn continue_unfinished_upgrade(upgrade: Unfinished) -> Result<()> {
     }
     scenario.fleet.release(&replaced.process, &replaced.name)?;
     scenario.explain(scenario.fleet.held(&migrated.process, &migrated.name, LIMIT).await).await?;
-    until_migrated(&scenario, Side::New, &scenario.databases[0]).await?;
+    if release != SECOND_RELEASE {
+        until_migrated(&scenario, Side::New, &scenario.databases[0]).await?;
+    }
     scenario.fleet.release(&migrated.process, &migrated.name)?;
     scenario.prove().await?;
-    until_migrated(&scenario, Side::Old, &scenario.databases[0]).await?;
+    for side in [Side::Old, Side::New] {
+        until_migrated(&scenario, side, &scenario.databases[0]).await?;
+    }
     scenario.fleet.passed();
     Ok(())
 }
