@@ -8,6 +8,7 @@
 //! | `merge.rs`, `renames.rs`, `versions.rs`, `statements.rs` | what the subscriber has to run; no I/O |
 //! | `base.rs` | the records from which a merge starts |
 //! | `publisher.rs`, `link.rs`, `subscriber.rs` | serving a pull; pulling; applying the merge |
+//! | `migrate.rs` | settings that an earlier version of the installed SQL has left |
 //! | `problem.rs` | changes that were not applied, as `status` shows them |
 //! | `user_mappings.rs` | options of user mappings, which may contain passwords |
 //! | `remote.rs`, `verifiers.rs`, `claim.rs` | what differs if a node is remote; its passwords; its state before the copy |
@@ -17,6 +18,7 @@ mod claim;
 mod copy;
 mod link;
 mod merge;
+mod migrate;
 mod problem;
 pub(crate) mod publisher;
 mod read;
@@ -37,6 +39,7 @@ pub(crate) use base::{
 pub(crate) use claim::{Claim, FoundDatabase};
 pub(crate) use copy::{copy, copy_for_rehearsal, copy_to_remote};
 pub(crate) use link::Link;
+pub(crate) use migrate::apply_last_settings;
 pub use problem::Problem;
 pub(crate) use read::for_changes;
 pub(crate) use subscriber::{Pass, subscribes};

@@ -25,8 +25,7 @@ use super::merge::{Action, merge};
 use super::problem::Problem;
 use super::renames::{self, Renames};
 use super::state::{Key, Property, Snapshot, State};
-use super::{Claim, are_replicated, read, remote, versions};
-use crate::replication::migrate;
+use super::{Claim, are_replicated, migrate, read, remote, versions};
 
 /// How a statement fails if replayed DDL creates or renames the same role at the same time. "tuple concurrently
 /// updated" is an internal error.

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use pgleap_common::statements::ddl::migrate as statements;
 use pgleap_host::fence::{self, may_write};
-use pgleap_host::upgrade::altered_settings::{self, Change, NOTICE_PREFIX, Outcome};
-use pgleap_postgres::sql::{Session, ident};
-use pgleap_proto::node::Node;
+use pgleap_postgres::sql::Session;
 use pgleap_proto::traffic::Cluster;
 use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
@@ -53,7 +51,7 @@ impl Migration {
         };
         let Cluster { operation, tag, reverse_tag, .. } = &self.cluster;
         if is_home {
-            self.apply_last_settings(session).await?;
+            globals::apply_last_settings(session, &self.node, tag).await?;
             // In this order, a change in between is sent twice instead of never.
             globals::record_initial_state(&self.config.state_dir, operation, &self.node).await?;
             self.share(session).await?;
@@ -89,49 +87,4 @@ impl Migration {
         }
         Ok(())
     }
-
-    /// On a publisher that has just stopped subscribing. It cannot record outcomes, because that would be published.
-    /// So only recent rows count: the operator may have undone an earlier one.
-    async fn apply_last_settings(&self, home: &Session) -> Result<()> {
-        for (_, change) in left_settings(home, &self.cluster.tag, "at > now() - interval '1 min'").await? {
-            apply(home, &self.node, &change).await?;
-        }
-        Ok(())
-    }
-}
-
-/// On the subscriber, before its first merge of roles and settings: applies the changes by `ALTER SYSTEM` that version 1
-/// has left as rows of the table `ddl`. They are older than any that the agent pulls.
-pub(crate) async fn apply_left_settings(home: &Session, node: &Node, schema: &str) -> Result<()> {
-    let record = format!("UPDATE {}.ddl SET outcome = $1 WHERE id::text = $2", ident(schema));
-    for (id, change) in left_settings(home, schema, "true").await? {
-        let outcome = apply(home, node, &change).await?;
-        let recorded = home.execute(&record, &[&outcome, &id]).await;
-        recorded.with_context(|| "could not record the outcome of ALTER SYSTEM")?;
-    }
-    Ok(())
-}
-
-/// The changes whose rows meet a `condition`, with the id of each row.
-async fn left_settings(home: &Session, schema: &str, condition: &str) -> Result<Vec<(String, Change)>> {
-    let sql = format!(
-        "SELECT id::text, facts ->> 'object', facts ->> 'was', facts ->> 'now' FROM {}.ddl \
-         WHERE tag = 'ALTER SYSTEM' AND outcome = 'later' AND {condition} ORDER BY at",
-        ident(schema)
-    );
-    let rows = home.query(&sql, &[]).await.with_context(|| "could not list the ALTER SYSTEM changes")?;
-    Ok(rows
-        .iter()
-        .map(|row| (row.get(0), Change { name: row.get(1), was: row.get(2), now: row.get(3) }))
-        .collect())
-}
-
-/// Returns the outcome for the change's row.
-async fn apply(home: &Session, node: &Node, change: &Change) -> Result<String> {
-    Ok(match altered_settings::apply(home, change, node.major).await? {
-        Outcome::Unchanged => "done".to_owned(),
-        Outcome::Altered => altered_settings::reload(home).await.map(|()| "done".to_owned())?,
-        Outcome::Notice(reason) => format!("{NOTICE_PREFIX}{reason}"),
-        Outcome::NotApplied(reason) => reason,
-    })
 }

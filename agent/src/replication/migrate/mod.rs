@@ -23,7 +23,6 @@ use pgleap_proto::traffic::Cluster;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError, WithCode, WithContext, required};
 
-pub(crate) use self::first::apply_left_settings;
 use crate::replication::copy::target::Target;
 
 /// The application's DDL waits behind the locks of a migration.
