@@ -1,7 +1,7 @@
 //! The playbook `upgrade` replaces the packages of the newest release on real hosts, during an operation and under load.
 //!
 //! Verifies that:
-//! - it refuses during a switchover, and changes nothing;
+//! - during a switchover it refuses and changes nothing, as does `install` with the new packages;
 //! - no transaction fails during the update, or in the switchover, rollback and finish after it;
 //! - the release's command line works throughout;
 //! - a second run changes nothing.
@@ -90,10 +90,12 @@ async fn refuses_during_a_switchover(
     let installed =
         "dpkg-query -W pgleap pgleap-agent; systemctl show -P MainPID pgleap-agent pgleap-coordinator";
     let before = on_every_host(hosts, installed)?;
-    let refusal =
-        inventory.play(hosts, "upgrade", 1, &[]).await.err().context("the playbook has succeeded")?;
-    ensure!(refusal.to_string().contains("A switchover or rollback of ledger"), "{refusal}");
-    ensure!(on_every_host(hosts, installed)? == before, "the playbook has changed a host");
+    for playbook in ["upgrade", "install"] {
+        let refusal = inventory.play(hosts, playbook, 1, &[]).await.err();
+        let refusal = refusal.with_context(|| format!("the playbook {playbook} has succeeded"))?;
+        ensure!(refusal.to_string().contains("A switchover or rollback of ledger"), "{refusal}");
+        ensure!(on_every_host(hosts, installed)? == before, "the playbook {playbook} has changed a host");
+    }
     on_every_host(hosts, &format!("rm {hold}"))?;
     eventually("the end of the switchover", STAGE_TIMEOUT, async || {
         let traffic = &operator.operation()?["traffic"];

@@ -1,4 +1,25 @@
 ---
+- name: Find a running coordinator
+  ansible.builtin.systemd_service:
+    name: pgleap-coordinator.service
+  register: coordinator_unit
+
+- name: Check whether another package file would replace it
+  ansible.builtin.copy:
+    src: "{{ coordinator_package }}"
+    dest: "{{ coordinator_package_on_host }}"
+    mode: "0644"
+  check_mode: true
+  diff: false
+  register: coordinator_replacement
+  when:
+    - coordinator_package | length > 0
+    - coordinator_unit.status.ActiveState == 'active'
+
+- name: Refuse an update during a switchover
+  ansible.builtin.include_tasks: refuse_switchover.yml
+  when: coordinator_replacement is changed # noqa: no-handler
+
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
