@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use pgleap_postgres::ddl::{self, Installed};
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
@@ -11,6 +10,7 @@ use pgleap_system::error::{Result, StepError, WithContext, required};
 use serde::Deserialize;
 
 use super::waldump::{self, Wal};
+use crate::replication::migrate;
 
 /// The subscriber lacks at most the commits that end after `after`, and not past `until`.
 pub(super) struct Missed {
@@ -25,13 +25,13 @@ impl Missed {
         Missed { after, until: None, is_skip: false }
     }
 
-    /// Records the gap on the subscriber. That cannot wait for a migration, before which all tables are compared.
+    /// Records the gap on the subscriber. That cannot wait for a migration.
     pub async fn record(&self, session: &Session, schema: &str, reason: &str) -> Result<()> {
         let Missed { after, until, is_skip } = self;
         let until = until.map_or("NULL".to_owned(), |until| format!("'{until}'"));
-        let call = match ddl::installed(session, schema).await? {
-            Installed::Current => format!("record_span($1, {is_skip}, '{after}', {until}, NULL)"),
-            Installed::Nothing => "record_gap($1)".to_owned(),
+        let call = match migrate::gap_function(session, schema, *is_skip).await? {
+            Some(function) => format!("{function}($1)"),
+            None => format!("record_span($1, {is_skip}, '{after}', {until}, NULL)"),
         };
         let recorded = session.execute(&format!("SELECT {}.{call}", ident(schema)), &[&reason]).await;
         recorded.map(drop).with_context(|| "could not record a gap in replication")

@@ -47,6 +47,19 @@ pub async fn is_pending(session: &Session, schema: &str) -> Result<bool> {
     Ok(other_version(session, schema).await?.is_some())
 }
 
+/// The function that records a gap where the SQL has no `record_span` yet.
+pub(crate) async fn gap_function(
+    session: &Session,
+    schema: &str,
+    is_skip: bool,
+) -> Result<Option<&'static str>> {
+    Ok(match ddl::declared_version(session, schema).await? {
+        Some(12..) => None,
+        Some(5..) if is_skip => Some("record_skip"),
+        _ => Some("record_gap"),
+    })
+}
+
 /// The message for a node with a database whose migration [is pending](is_pending).
 pub(crate) fn not_migrated(node: &Node) -> String {
     format!("pgleap's SQL functions on node {} have not been migrated", node.name)
