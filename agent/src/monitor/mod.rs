@@ -278,6 +278,6 @@ fn listen(address: SocketAddr) -> std::result::Result<TcpListener, NoPort> {
 pub fn side(value: i32) -> Result<Side> {
     Side::of_message(value).ok_or_else(|| {
         StepError::new(Code::IncompatibleRequest, "the request names neither the old nor the new cluster")
-            .with_hint("Install the same pgleap version on the coordinators and the agent.")
+            .with_hint("Report this as a bug.")
     })
 }

@@ -22,7 +22,7 @@ pub(crate) struct View {
 /// The error for a request that lacks a required field.
 pub(crate) fn missing_field(name: &str) -> StepError {
     StepError::new(Code::IncompatibleRequest, format!("the request has no field \"{name}\""))
-        .with_hint("Install the same pgleap version on the coordinators and the agent.")
+        .with_hint("Report this as a bug.")
 }
 
 impl View {

@@ -41,8 +41,7 @@ impl Callers {
             let message =
                 format!("the request of {peer} does not identify its coordinator group and this agent");
             return Err(Diagnostic::new(Code::IncompatibleRequest, message)
-                .with_detail("The coordinator and the agent have different versions.")
-                .with_hint("Install the same pgleap version on both.")
+                .with_hint("Report this as a bug.")
                 .into_status(tonic::Code::InvalidArgument));
         };
         let identity = self.journal.identity();

@@ -35,9 +35,7 @@ impl BindError {
             Code::StepOutputMissing,
             format!("step {step} needs the output of step {source_step}: {reason}"),
         )
-        .with_hint(
-            "Install the same version of pgleap on all hosts, cancel the operation, and start it again.",
-        )
+        .with_hint("Cancel the operation, and start it again.")
         .with_hint("If the error recurs, report it as a bug.")
     }
 }

@@ -35,8 +35,7 @@ impl TokenError {
         match self {
             TokenError::Missing => {
                 Diagnostic::new(Code::IncompatibleRequest, "the request has no fencing token")
-                    .with_detail("The coordinator and the agent have different versions.")
-                    .with_hint("Install the same pgleap version on both.")
+                    .with_hint("Report this as a bug.")
             }
             TokenError::Journal(error) => error.diagnostic(),
         }

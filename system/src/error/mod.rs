@@ -206,6 +206,6 @@ impl<T> WithCode for Result<T> {
 pub fn required<'m, T>(field: &'m Option<T>, name: &str) -> Result<&'m T> {
     field.as_ref().ok_or_else(|| {
         StepError::new(Code::IncompatibleRequest, format!("the request has no field \"{name}\""))
-            .with_hint("Install the same pgleap version on the coordinators and the agent.")
+            .with_hint("Report this as a bug.")
     })
 }

@@ -254,7 +254,7 @@ pub(super) fn decode<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T> {
             Code::IncompatibleRequest,
             "could not decode the roles and settings from the other agent",
         )
-        .with_hint("Install the same pgleap version on both hosts.")
+        .with_hint("Report this as a bug.")
     })
 }
 

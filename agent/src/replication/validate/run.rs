@@ -287,7 +287,7 @@ impl Comparison {
         if scope.skips_rows {
             paired.pairs.clear();
         }
-        Ok((Paired { row_text: row_text.max(super::statement::ROW_TEXT), ..paired }, publisher.tables))
+        Ok((Paired { row_text, ..paired }, publisher.tables))
     }
 
     /// About how many rows of a table are compared.

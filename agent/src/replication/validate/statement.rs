@@ -30,10 +30,7 @@ const SEEDS: [i64; 2] = [0, 5_577_006_791_947_779_410];
 /// exceed the server's limit of 1 GB for one text.
 const MAX_INLINE_BYTES: u32 = 1 << 20;
 
-/// The `HashRowsRequest.row_text` if none of the flags below applies. The record of a comparison stores it.
-pub const ROW_TEXT: u32 = 1;
-
-/// Floating-point numbers are written in binary, if one of the servers prints them with fixed precision.
+/// The first of the flags of `HashRowsRequest.row_text`: floating-point numbers are written in binary, if one of the servers prints them with fixed precision.
 pub const BINARY_FLOATS: u32 = 2;
 /// Added if the servers have different encodings: all text is hashed in UTF-8.
 pub const AS_UTF8: u32 = 4;
@@ -71,7 +68,7 @@ pub struct Table {
     pub columns: Vec<Column>,
     /// Key columns; empty if there is no key.
     pub key: Vec<Column>,
-    /// How to write a row as text, up to [`ROW_TEXT`].
+    /// How to write a row as text, as flags such as [`BINARY_FLOATS`].
     pub row_text: u32,
 }
 
@@ -444,7 +441,7 @@ mod tests {
             relation: "ONLY s.t".into(),
             columns: vec![id.clone(), part.clone()],
             key: vec![id, part],
-            row_text: ROW_TEXT,
+            row_text: 0,
         }
     }
 
@@ -487,12 +484,9 @@ mod tests {
 
     #[test]
     fn long_value_is_replaced_by_its_hash() {
-        assert!(column("b", 17, "bytea").hashed(ROW_TEXT).contains("sha256"));
-        assert!(column("c", 18, "\"char\"").hashed(ROW_TEXT).ends_with("::int4"));
-        assert_eq!(
-            column("r", 2205, "regclass").hashed(ROW_TEXT),
-            r#"pg_catalog.translate(t."r"::text, '"\', '')"#
-        );
-        assert_eq!(column("n", 1700, "numeric").hashed(ROW_TEXT), "t.\"n\"");
+        assert!(column("b", 17, "bytea").hashed(0).contains("sha256"));
+        assert!(column("c", 18, "\"char\"").hashed(0).ends_with("::int4"));
+        assert_eq!(column("r", 2205, "regclass").hashed(0), r#"pg_catalog.translate(t."r"::text, '"\', '')"#);
+        assert_eq!(column("n", 1700, "numeric").hashed(0), "t.\"n\"");
     }
 }
