@@ -4,10 +4,12 @@
 use anyhow::{Context, Result, bail};
 use pgleap_common::tls::{self, Role, TlsFiles};
 use pgleap_proto::agent::agent_client::AgentClient;
-use pgleap_proto::agent::{FencingToken, Finished, HelloRequest, StepRequest, Verb, finished, step_event};
+use pgleap_proto::agent::{
+    FencingToken, Finished, HelloRequest, NodeOffer, OfferRequest, StepRequest, Verb, finished, step_event,
+};
 use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::step::action::Kind;
-use pgleap_proto::step::{Action, Output};
+use pgleap_proto::step::{Action, CatchUp, Output, Validate};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
@@ -46,6 +48,7 @@ impl Fleet {
 
     /// Runs one step to completion, as the coordinator would. Returns its outcome.
     pub async fn step(&self, host: &str, call: StepCall<'_>) -> Result<Finished> {
+        self.offer_publisher(host, &call).await?;
         let request = StepRequest {
             finishing: false,
             guard: None,
@@ -62,6 +65,23 @@ impl Fleet {
             }
         }
         bail!("the agent of {host} disconnected during step {}", call.step)
+    }
+
+    /// Lets the host's agent read the publisher, if the step needs that.
+    async fn offer_publisher(&self, reader: &str, call: &StepCall<'_>) -> Result<()> {
+        let (Kind::CatchUp(CatchUp { publisher_node: Some(node), slots, .. })
+        | Kind::Validate(Validate { publisher_node: Some(node), slots, .. })) = &call.action
+        else {
+            return Ok(());
+        };
+        if call.verb == Verb::Do {
+            let databases = slots.iter().map(|slot| slot.database.clone()).collect();
+            let offer =
+                NodeOffer { reader: reader.to_owned(), node: Some(node.clone()), databases, schemas: false };
+            let request = OfferRequest { operation: call.operation.to_owned(), offers: vec![offer] };
+            self.greeted_agent(&node.host).await?.offer(request).await?;
+        }
+        Ok(())
     }
 
     /// Runs one step that must succeed, and returns its output.
