@@ -138,9 +138,10 @@ mod tests {
 
     #[test]
     fn repaint_leaves_nothing_of_earlier_texts() {
-        let (mut screen, mut terminal) = (Screen::default(), vt100::Parser::new(6, 30, 0));
+        let size = |cells| std::num::NonZero::new(cells).unwrap();
+        let (mut screen, mut terminal) = (Screen::default(), vt100::Parser::new(size(6), size(30), 0));
         let mut show = |text: &str, columns: u16| {
-            terminal.screen_mut().set_size(6, columns);
+            terminal.screen_mut().set_size(size(6), size(columns));
             let written = screen.repaint(text, (6, columns.into()), false);
             terminal.process(written.as_bytes());
             (

@@ -77,7 +77,7 @@ pub fn client(
     })?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(&ca)?);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::tls::provider();
     let versions = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = versions.map_err(|error| unusable(&ca, error.to_string()))?.with_root_certificates(roots);
     match identity {

@@ -33,7 +33,7 @@ impl Default for Durations {
 impl Durations {
     /// Records one duration.
     pub fn observe(&self, labels: &[(&str, &str)], took: std::time::Duration) {
-        self.0.get_or_create(&escaped(labels)).observe(took.as_secs_f64());
+        self.0.get_or_create(&owned(labels)).observe(took.as_secs_f64());
     }
 }
 
@@ -48,12 +48,12 @@ pub struct Page {
 impl Page {
     /// Sets a gauge.
     pub fn set(&mut self, name: &'static str, labels: &[(&str, &str)], value: f64) {
-        self.gauges.entry(name).or_default().get_or_create(&escaped(labels)).set(value);
+        self.gauges.entry(name).or_default().get_or_create(&owned(labels)).set(value);
     }
 
     /// Adds to a counter.
     pub fn count(&mut self, name: &'static str, labels: &[(&str, &str)], total: u64) {
-        self.counters.entry(name).or_default().get_or_create(&escaped(labels)).inc_by(total);
+        self.counters.entry(name).or_default().get_or_create(&owned(labels)).inc_by(total);
     }
 
     /// Adds histograms.
@@ -88,8 +88,6 @@ impl Page {
     }
 }
 
-/// prometheus-client prints values as they are.
-fn escaped(labels: &[(&str, &str)]) -> Labels {
-    let value = |text: &str| text.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
-    labels.iter().map(|(name, text)| ((*name).to_owned(), value(text))).collect()
+fn owned(labels: &[(&str, &str)]) -> Labels {
+    labels.iter().map(|&(name, text)| (name.to_owned(), text.to_owned())).collect()
 }

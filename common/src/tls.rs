@@ -15,6 +15,7 @@ mod tests;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use pgleap_proto::{Code, Diagnostic};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -25,6 +26,15 @@ pub use identity::{EXPIRY_WARNING_PERIOD, TlsFiles, TlsIdentity};
 pub use link::{KeepAlive, Link};
 pub use pem_file::{Certificate, certificates};
 pub use server::{Connection, Incoming};
+
+/// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "it has no post-quantum key exchange, but the alternative adds a large C library to each build"
+)]
+pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Scheme of the URI that contains role and name. The URI is one of the certificate's subject alternative
 /// names: `pgleap://ROLE/NAME`.

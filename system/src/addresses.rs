@@ -11,8 +11,9 @@ pub fn is_of_own_host(address: &str) -> bool {
 pub fn own_addresses() -> Vec<IpAddr> {
     let mut own = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     let networks = sysinfo::Networks::new_with_refreshed_list();
+    let interfaces = networks.iter().flat_map(|networks| networks.values());
     let mut others: Vec<IpAddr> =
-        networks.values().flat_map(|data| data.ip_networks()).map(|network| network.addr).collect();
+        interfaces.flat_map(|data| data.ip_networks()).map(|network| network.addr).collect();
     others.retain(|address| {
         !own.contains(address) && !matches!(address, IpAddr::V6(six) if six.is_unicast_link_local())
     });

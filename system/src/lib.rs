@@ -8,6 +8,7 @@ pub mod deletions;
 pub mod durable;
 pub mod error;
 pub mod jobs;
+pub mod machine;
 pub mod mounts;
 pub mod peer_client;
 pub mod processes;

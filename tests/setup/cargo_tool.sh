@@ -11,9 +11,8 @@ tools=$(cache_dir)/tools
 case ${1:-} in
     deb) tool=cargo-deb@3.8.0 ;;
     rpm) tool=cargo-generate-rpm@0.21.1 ;;
-    deny) tool=cargo-deny@0.22.2 ;;
-    # The newest version that Rust 1.90 can build.
-    nextest) tool=cargo-nextest@0.9.128 ;;
+    deny) tool=cargo-deny@0.22.3 ;;
+    nextest) tool=cargo-nextest@0.9.155 ;;
     *) die "usage: cargo_tool.sh deb|rpm|deny|nextest, not '${1:-}'" ;;
 esac
 name=${tool%@*}

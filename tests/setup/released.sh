@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Builds the binaries of the releases in tests/releases from this repository's history, caches them, and links them as
-# target/released/COMMIT. Run it after the build, whose dependencies it reuses.
-# It also puts the packages of the last release into target/packages.
+# target/released/COMMIT. It also puts the packages of the last release into target/packages.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -10,44 +9,39 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 cache=$(cache_dir)/released
 top=$(cd ../.. && pwd)
 target=${CARGO_TARGET_DIR:-$top/target}
-work=
-trap '[ -z "$work" ] || rm -rf "$work"' EXIT
+mkdir -p "$cache" "$target"
+work=$(mktemp -d "$target/released.XXXXXX")
+trap 'rm -rf "$work"' EXIT
 
+# The releases share one target directory, and so most of their dependencies.
 build() {
     local commit=$1
     say "building the binaries of release $commit"
-    work=$(mktemp -d "$target/released.XXXXXX")
-    mkdir -p "$work/source" "$work/target/debug/deps"
-    git -C "$top" archive "$commit" | tar x -C "$work/source"
-    # Hard links suffice for libraries, which cargo replaces. It modifies fingerprints in place, so those are copied.
-    cp -a "$target/debug/build" "$target/debug/.fingerprint" "$work/target/debug/" 2>/dev/null || true
-    # Cargo compares timestamps, and would consider the workspace's own crates up to date with the older released sources.
-    rm -rf "$work"/target/debug/{build,.fingerprint}/pgleap-*
-    find "$target/debug/deps" -maxdepth 1 -type f -name '*.*' -print0 2>/dev/null | xargs -0 -r cp -l -t "$work/target/debug/deps"
-    logged "build release $commit" env -C "$work/source" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR="$work/target" \
-        "${CARGO:-cargo}" build --locked --workspace --exclude pgleap-aws --features tokio/test-util --bin pgleap --bin pgleap-agent
+    rm -rf "$work/source"
+    mkdir "$work/source"
+    # With the timestamps of the commit, cargo would consider the previous release's crates up to date.
+    git -C "$top" archive "$commit" | tar x --touch -C "$work/source"
+    logged "build release $commit" env -C "$work/source" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_TARGET_DIR="$work/target" \
+        "${CARGO:-cargo}" build --locked --workspace --exclude pgleap-aws --bin pgleap --bin pgleap-agent
     mkdir -p "$cache/$commit.new"
     cp "$work/target/debug/pgleap" "$work/target/debug/pgleap-agent" "$cache/$commit.new/"
     mv -T "$cache/$commit.new" "$cache/$commit"
-    rm -rf "$work"
-    work=
 }
 
 # With the release's own script and metadata.
 package() {
     local commit=$1
     say "building the packages of release $commit"
-    work=$(mktemp -d "$target/released.XXXXXX")
-    git -C "$top" archive "$commit" | tar x -C "$work"
-    mkdir -p "$work/target/debug"
-    cp "$cache/$commit/pgleap" "$cache/$commit/pgleap-agent" "$work/target/debug/"
+    local tree=$work/package
+    mkdir -p "$tree/target/debug"
+    git -C "$top" archive "$commit" | tar x -C "$tree"
+    cp "$cache/$commit/pgleap" "$cache/$commit/pgleap-agent" "$tree/target/debug/"
     # No test runs the release's pgleap-aws, but its package needs one.
-    cp "$target/debug/pgleap-aws" "$work/target/debug/"
-    logged "package release $commit" env -u CARGO_TARGET_DIR PROFILE=dev "$work/packaging/build.sh" deb
-    mv -T "$work/target/packages" "$cache/$commit/packages"
+    cp "$target/debug/pgleap-aws" "$tree/target/debug/"
+    logged "package release $commit" env -u CARGO_TARGET_DIR PROFILE=dev "$tree/packaging/build.sh" deb
+    mv -T "$tree/target/packages" "$cache/$commit/packages"
 }
 
-mkdir -p "$cache" "$target"
 commits=$(awk '/^[0-9a-f]/ { print $1 }' ../releases)
 for commit in $commits; do
     if [ ! -x "$cache/$commit/pgleap-agent" ] && ! git -C "$top" cat-file -e "$commit^{commit}" 2>/dev/null; then

@@ -123,7 +123,7 @@ pub fn sample(seed: u64, count: usize) -> Vec<Fault> {
     use rand::seq::IteratorRandom;
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let all = all();
-    let mut chosen = (0..all.len()).choose_multiple(&mut rng, count);
+    let mut chosen = (0..all.len()).sample(&mut rng, count);
     chosen.sort_unstable();
     chosen.into_iter().map(|index| all[index]).collect()
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::faults::{COORDINATOR_FAILPOINTS, SERVICE_TIMEOUT, at_rest, begin, held, load};
 use crate::harness::coordinators::member_host;
@@ -138,7 +138,7 @@ pub fn all() -> Vec<Partition> {
 /// Returns `count` cuts that the seed selects.
 pub fn sample(seed: u64, count: usize) -> Vec<Partition> {
     let mut rng = StdRng::seed_from_u64(seed);
-    all().choose_multiple(&mut rng, count).copied().collect()
+    all().sample(&mut rng, count).copied().collect()
 }
 
 /// Longest time that clients may wait while a cut lasts: the deadline of the pause in this scenario, plus the

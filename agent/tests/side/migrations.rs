@@ -1,6 +1,6 @@
 //! What applications change. The scenarios with whole fleets use it, too.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 /// Statements of every kind that applications and their migration tools send.

@@ -74,7 +74,7 @@ async fn protected(directory: &Path) -> (Address, Access) {
     let (certificate, key, _) = issue(&ca, "::1");
     let mut roots = RootCertStore::empty();
     roots.add(ca.certificate.clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::tls::provider();
     let clients =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().unwrap();
     let config = ServerConfig::builder_with_provider(provider)

@@ -52,7 +52,7 @@ fn read(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     files.check_key(0o027)?;
     let chain = certificates(&files.certificate)?;
     let key = PrivateKeyDer::from_pem_slice(&bytes(&files.key)?).map_err(|e| unusable(&files.key, e))?;
-    ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ServerConfig::builder_with_provider(crate::tls::provider())
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key))
         .map(Arc::new)

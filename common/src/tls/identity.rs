@@ -107,7 +107,7 @@ impl TlsFiles {
     fn read(&self) -> Result<Loaded, TlsError> {
         // Take the stamp before reading the files: a change during the reading is then noticed afterwards.
         let stamp = self.stamp();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::tls::provider();
         let mut roots = RootCertStore::empty();
         for ca in certificates(&self.ca)? {
             roots.add(ca).map_err(|e| unusable(&self.ca, e))?;

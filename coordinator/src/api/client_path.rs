@@ -72,7 +72,7 @@ impl Api {
             let request = InspectRequest { service: Some(query), ..InspectRequest::default() };
             let reason = match self.inspect_host(&at, request, false, CHECK_TIMEOUT).await.map(|reply| reply.service) {
                 // A declared balancer may send readers to either cluster.
-                Ok(Some(found)) => fault(&found, writes, Some(major).filter(|_| writes || cluster.balancers.is_empty()))?,
+                Ok(Some(found)) => fault(&found, writes, (writes || cluster.balancers.is_empty()).then_some(major))?,
                 Ok(None) => format!("could not be tried on host {}: the agent returned no result", at.host),
                 Err(error) => format!("could not be tried on host {}: {error}", at.host),
             };

@@ -243,8 +243,8 @@ async fn unready_clusters_are_reported_and_can_be_skipped() {
 #[tokio::test]
 async fn outside_its_window_an_operation_is_queued_with_the_time() {
     // Open for a minute once a week, on the day after tomorrow.
-    let day =
-        (jiff::Timestamp::now() + jiff::SignedDuration::from_hours(48)).to_zoned(jiff::tz::TimeZone::UTC);
+    let day = (jiff::Timestamp::now() + jiff::SignedDuration::from_hours(48))
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let day = day.strftime("%a").to_string().to_lowercase();
     let window =
         format!("[[window]]\ndays = [\"{day}\"]\nfrom = \"12:00\"\nto = \"12:01\"\nzone = \"UTC\"\n");

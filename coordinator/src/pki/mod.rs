@@ -198,7 +198,8 @@ fn bundle(cas: &[PathBuf]) -> Result<String, PkiError> {
 /// differ.
 fn valid_for(params: &mut CertificateParams, now: Timestamp, days: u32) -> Result<(), PkiError> {
     let day = |offset: i64| {
-        let zoned = now.to_zoned(TimeZone::UTC).checked_add(Span::new().try_days(offset).ok()?).ok()?;
+        let zoned =
+            now.to_zoned_datetime(TimeZone::UTC).checked_add(Span::new().try_days(offset).ok()?).ok()?;
         let (month, day) = (u8::try_from(zoned.month()).ok()?, u8::try_from(zoned.day()).ok()?);
         Some(date_time_ymd(i32::from(zoned.year()), month, day))
     };

@@ -3,7 +3,7 @@
 
 use protobuf::Message as _;
 use raft::eraftpb::Snapshot;
-use redb::{ReadableDatabase, TableError};
+use redb::{ReadableDatabase, ReadableTable, TableError};
 
 use super::error::RaftError;
 use super::store::{FORMAT, META, Store};

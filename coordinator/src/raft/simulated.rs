@@ -168,7 +168,7 @@ impl Simulated {
         post: Post,
     ) -> Result<(Raft, Simulated), RaftError> {
         let (inbox, inputs) = Inbox::new();
-        let store = Store::on(Ok(disk), Path::new("simulated"), member)?;
+        let store = Store::on(disk, Path::new("simulated"), member)?;
         let node = Node::over(store, member, post, Reports(inbox.clone()))?;
         let identity = node.identity().into();
         let (engine, view) = Engine::new(node, inputs);

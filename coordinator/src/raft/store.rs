@@ -60,16 +60,10 @@ impl Store {
     }
 
     /// The same on any storage. Messages name it by `path`.
-    pub(super) fn on(
-        backend: Result<impl StorageBackend, DatabaseError>,
-        path: &Path,
-        member: &Member,
-    ) -> Result<Store, RaftError> {
+    pub(super) fn on(backend: impl StorageBackend, path: &Path, member: &Member) -> Result<Store, RaftError> {
         let mut builder = Builder::new();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-        let database = backend
-            .and_then(|backend| builder.create_with_backend(backend))
-            .map_err(|error| cannot_open(path, error))?;
+        let database = builder.create_with_backend(backend).map_err(|error| cannot_open(path, error))?;
         let mut store = Store {
             path: path.to_owned(),
             identity: String::new(),

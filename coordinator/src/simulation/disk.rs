@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use rand::Rng;
-use redb::StorageBackend;
+use rand::RngExt;
+use redb::{BackendError, StorageBackend};
 
 #[derive(Debug)]
 enum Write {
@@ -54,7 +54,7 @@ impl Disk {
 
     /// Crashes: the power fails and unsynced writes are torn. The incarnation that had the disk open gets errors
     /// from now on.
-    pub(super) fn crash(&self, rng: &mut impl Rng) {
+    pub(super) fn crash(&self, rng: &mut impl RngExt) {
         let mut state = self.state();
         let DiskState { synced, unsynced, incarnation, .. } = &mut *state;
         *incarnation += 1;
@@ -109,36 +109,36 @@ impl Opened {
 }
 
 impl StorageBackend for Opened {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state()?.now.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state()?;
         let bytes = state.now.get(offset as usize..offset as usize + out.len());
-        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(bytes.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let mut state = self.state()?;
         state.now.resize(length as usize, 0);
         state.unsynced.push(Write::Length(length));
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.state()?;
         put(&mut state.now, offset, data);
         state.unsynced.push(Write::Bytes(offset, data.to_vec()));
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.state()?;
         if state.syncs_left == Some(0) {
             state.failed = true;
-            return Err(io::Error::other("the simulated power fails"));
+            return Err(io::Error::other("the simulated power fails").into());
         }
         state.syncs_left = state.syncs_left.map(|left| left - 1);
         let DiskState { synced, unsynced, .. } = &mut *state;

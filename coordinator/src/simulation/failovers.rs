@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use pgleap_proto::step::Failover;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::invariants::continuity;

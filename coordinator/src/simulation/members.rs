@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::coordinator::{RPC_TIMEOUT, address, back_off};
@@ -81,7 +81,7 @@ async fn until(sim: &Shared, wanted: impl Fn(&View) -> bool) -> View {
 /// Retries a membership change until it is committed. Transfers leadership first if the change would remove
 /// the leader.
 async fn change(sim: &Shared, wish: MembershipChange) {
-    let id = format!("members-request-{}", sim.draw(rand::RngCore::next_u64));
+    let id = format!("members-request-{}", sim.draw(rand::Rng::next_u64));
     loop {
         if let Some(raft) = any_reachable(sim).await {
             match timeout(RPC_TIMEOUT, raft.change("operator sim", &id, wish.clone())).await {

@@ -199,7 +199,7 @@ pub(crate) const NOT_CHECKED: &str = "not-checked";
 /// Checks whose facts are missing share the last finding. Warnings that are waived at that time are notes.
 pub fn run(cluster: &ClusterSpec, facts: &Facts, owners: &Owners, now: Timestamp) -> Vec<Finding> {
     let mut findings = evaluate(cluster, facts, owners, TABLE.iter());
-    waivers::apply(&mut findings, &cluster.waivers, now.to_zoned(TimeZone::UTC).date());
+    waivers::apply(&mut findings, &cluster.waivers, now.to_zoned_datetime(TimeZone::UTC).date());
     findings
 }
 

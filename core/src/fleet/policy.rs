@@ -272,7 +272,7 @@ mod tests {
             let start = at("2026-01-01T00:00:00Z").as_second() + hours * 3600;
             let tz = TimeZoneDatabase::bundled().get(zone).unwrap();
             let by_jiff = |second: i64| {
-                let local = Timestamp::from_second(second).unwrap().to_zoned(tz.clone());
+                let local = Timestamp::from_second(second).unwrap().to_zoned_datetime(tz.clone());
                 let minute = i64::from(local.hour()) * 60 + i64::from(local.minute());
                 let on = |day: jiff::civil::Weekday| window.days[usize::try_from(day.to_monday_zero_offset()).unwrap()];
                 let (today, before) = (local.weekday(), local.weekday().previous());

@@ -75,7 +75,7 @@ fn cluster(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> ClusterSpec {
     if copy.exists() && !is_copy {
         section.fault("copy", "applies only to a logical copy", "Add method = \"copy\" to [[cluster]].");
     }
-    let copy = Some(super::method::copy_options(copy, new.version)).filter(|_| is_copy);
+    let copy = is_copy.then_some(super::method::copy_options(copy, new.version));
     let snapshot = super::snapshot::read(&mut section, is_snapshot);
     let poolers = section.sections("pooler", None).into_iter().map(|one| pooler(one, hosts)).collect();
     let balancers = section.sections("balancer", None).into_iter().map(|one| balancer(one, hosts)).collect();
@@ -136,8 +136,9 @@ fn old(mut section: Section<'_, '_>, hosts: &[HostSpec]) -> OldSpec {
     let superuser = section.optional_text("superuser", "\"postgres\"").unwrap_or_else(|| "postgres".into());
     let replication = section.section(
         "replication",
-        Some("Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role.")
-            .filter(|_| !is_remote),
+        (!is_remote).then_some(
+            "Add replication = { user = \"ROLE\", passfile = \"...\" } with an existing replication role.",
+        ),
     );
     let replication = login(replication);
     let rehearsal = login(section.section("rehearsal", None));

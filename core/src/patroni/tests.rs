@@ -121,6 +121,8 @@ fn files_that_templates_make_are_read() {
     let config = Config::parse(text, "patroni.yml").unwrap();
     assert_eq!([config.scope, config.name, config.replicator], ["2024", "db1", "standby"]);
     assert!(!config.has_hba && !config.use_unix_socket);
+    let quoted = text.replace("use_unix_socket:", "use_unix_socket: 'true'");
+    assert!(Config::parse(&quoted, "patroni.yml").unwrap().use_unix_socket);
 }
 
 #[test]

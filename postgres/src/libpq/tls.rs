@@ -34,7 +34,7 @@ pub fn of(parameters: &Parameters) -> Result<(&'static [SslMode], ClientConfig),
     let system =
         pgleap_common::http::SYSTEM_CAS.iter().map(PathBuf::from).find(|path| is_system && path.exists());
     let root = system.unwrap_or_else(|| parameters.path("sslrootcert", ".postgresql/root.crt"));
-    let provider = Arc::new(crypto::ring::default_provider());
+    let provider = pgleap_common::tls::provider();
     let mut verifier = Verifier {
         roots: Vec::new(),
         chain: None,

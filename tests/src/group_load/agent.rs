@@ -13,7 +13,7 @@ use pgleap_coordinator::testing::service::{
 use pgleap_coordinator::testing::steps::{StepJournal, done, token_of};
 use pgleap_proto::agent::{AgentIdentity, InspectReply, InspectRequest, LagReply, StepEvent, StepRequest};
 use pgleap_proto::traffic::{FencingToken, ObserveReply, ObserveRequest};
-use rand::Rng;
+use rand::RngExt;
 use tonic::{Request, Status};
 
 use super::facts;

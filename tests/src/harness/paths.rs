@@ -18,11 +18,9 @@ impl Binaries {
     pub fn find() -> Result<Binaries> {
         let exe = std::env::current_exe().context("path of this program")?;
         let directory = exe.parent().context("directory of this program")?;
-        // Cargo puts tests and examples one directory below the binaries.
-        let profile_dir = match directory.file_name().and_then(|n| n.to_str()) {
-            Some("deps" | "examples") => directory.parent().unwrap_or(directory),
-            _ => directory,
-        };
+        // Cargo puts tests into `build/PACKAGE/HASH/out`, below the binaries.
+        let profile_dir =
+            directory.ancestors().nth(4).filter(|_| directory.ends_with("out")).unwrap_or(directory);
         let mut env = HashMap::new();
         if let Some(target) = profile_dir.parent()
             && let Ok(text) = std::fs::read_to_string(target.join("pg.env"))

@@ -9,7 +9,7 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Result, bail};
-use rand::Rng;
+use rand::RngExt;
 
 /// A TCP port. It stays reserved until this value is dropped, whether or not a server uses it.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Options;
 use super::effect::Effect;

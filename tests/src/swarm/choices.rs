@@ -1,7 +1,7 @@
 //! What a seed selects. Each seed leaves about half of the features, statements and faults out, so that the rest meet often.
 
-use rand::Rng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::application::{MIGRATIONS, ROUTINES};
 use super::faults::Fault;
@@ -61,8 +61,8 @@ impl Choices {
             migrations: some(rng, MIGRATIONS.map(|(name, _)| name)),
             faults: some(rng, Fault::ALL),
             switchovers: rng.random_range(2..=3),
-            // From a copy of the generator, so that a seed keeps its later draws.
-            maintenance: some(&mut rng.clone(), maintenance::ALL.map(|(name, ..)| name)),
+            // From another generator, so that a new kind of maintenance changes no other draw.
+            maintenance: some(&mut StdRng::seed_from_u64(!seed), maintenance::ALL.map(|(name, ..)| name)),
         };
         if seed.is_multiple_of(4) {
             choices.use_managed(if seed.is_multiple_of(8) { Managed::Both } else { Managed::Old }, rng);

@@ -1,7 +1,7 @@
 //! What goes wrong. Each fault is over when its function returns.
 
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::application::DATABASE;

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use pgleap_proto::fleet::PlanReply;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::application::Application;
 use self::choices::Choices;

@@ -32,8 +32,8 @@ use pgleap_postgres::sql;
 use pgleap_system::context::Context;
 use pgleap_system::error::retry::Failures;
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
-use pgleap_system::mounts;
 use pgleap_system::wait::Wait;
+use pgleap_system::{machine, mounts};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -147,11 +147,9 @@ impl<'a> Request<'a> {
                 ),
             ));
         }
-        let mut system = sysinfo::System::new();
-        system.refresh_memory();
         let memory = format!(
             "{}MB",
-            ((system.available_memory() >> 20) / 8 / u64::from(self.params.jobs.max(1))).clamp(64, 2047)
+            ((machine::memory()?.available >> 20) / 8 / u64::from(self.params.jobs.max(1))).clamp(64, 2047)
         );
         let wal = format!(
             "{}MB",

@@ -55,7 +55,7 @@ impl Call {
         let sim = self.agent.sim();
         let hold = Duration::from_millis(request.hold_ms);
         let pending_pause = PendingPause {
-            id: sim.draw(rand::RngCore::next_u64),
+            id: sim.draw(rand::Rng::next_u64),
             armed,
             deadline: sim.wall(&self.agent.host).as_millisecond() + request.hold_ms as i64,
             hold_ms: request.hold_ms,

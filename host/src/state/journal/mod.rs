@@ -113,8 +113,7 @@ impl Journal {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = file.open(&path).map_err(|e| storage(&e))?;
-        let opened =
-            FileBackend::new(file).and_then(|backend| Database::builder().create_with_backend(backend));
+        let opened = Database::builder().create_with_backend(FileBackend::new(file));
         let database = opened.map_err(|e| match e {
             DatabaseError::DatabaseAlreadyOpen => JournalError::InUse(path.clone()),
             e => storage(&e),

@@ -11,8 +11,8 @@ use pgleap_postgres::sql::{self, ident};
 use pgleap_postgres::{counters, is_providers_database, neighbors};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::ConfigurationReply;
-use pgleap_system::durable;
 use pgleap_system::error::{Result, WithContext};
+use pgleap_system::{durable, machine};
 
 /// The setting that [`crate::replication::globals`] does not cover.
 const STATEMENTS: &str = concat!(
@@ -78,9 +78,7 @@ pub fn complete(facts: &mut SeedFacts, node: &Node) -> Result<()> {
         facts.settings.push(Setting { name: name.to_owned(), value: value.to_owned() });
     }
     // The provider has sized it for another machine, and for storage without a page cache.
-    let mut system = sysinfo::System::new();
-    system.refresh_memory();
-    let most = system.total_memory() / 4;
+    let most = machine::memory()?.total / 4;
     for setting in &mut facts.settings {
         if setting.name == "shared_buffers" && parse_size(&setting.value).is_ok_and(|size| size > most) {
             setting.value = format!("{}MB", most >> 20);
