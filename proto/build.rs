@@ -26,6 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // The coordinator stores actions and outputs in its log, and `--json` prints replies.
         .type_attribute(".", "#[derive(serde::Serialize, serde::Deserialize)]")
         .message_attribute(".", "#[serde(default)]")
+        // `next` has them as text.
+        .field_attribute("OperationStatus.suggestions", "#[serde(skip)]")
+        .field_attribute("RolloutStatus.suggestions", "#[serde(skip)]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         .boxed(".pgleap.node.v1.Node.remote")

@@ -195,6 +195,7 @@ mod tests {
             state: "stopped".into(),
             reason: "wave 2 of 3 failed: c001-000001; no later wave starts".into(),
             next: "pgleap retry c001-000001   (or continue without it: pgleap proceed rollout-4be1c0)".into(),
+            suggestions: Vec::new(),
             waves: vec![
                 wave("passed", 1, &[("waiting", 1)]),
                 wave("open", 19, &[("running", 18), ("stopped", 1)]),

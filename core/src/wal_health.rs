@@ -4,8 +4,9 @@
 use pgleap_common::slot::RELEASE_XID_AGE;
 use pgleap_common::units::{bytes, count};
 use pgleap_proto::fleet::FollowerProblem;
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::traffic::{KeptWal, ReleasedSlots};
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::{Code, Diagnostic, Next};
 
 use crate::fleet::GuardSpec;
 use crate::plan::Side;
@@ -88,18 +89,14 @@ pub fn slots_released(cluster: &str, writer: Side, kept: &KeptWal, released: &Re
 }
 
 /// The next command after the slots were dropped.
-pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> String {
+pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> Next {
+    let end = if writer == Side::Old { Subcommand::Cancel } else { Subcommand::Finish };
     match writer {
-        Side::Old if released.subscriber => {
-            format!("pgleap validate {cluster}   (save any local writes; then: pgleap cancel {cluster})")
+        _ if released.subscriber => {
+            Next::run(Subcommand::Validate, cluster).remark("save any local writes").or("then", end, cluster)
         }
-        Side::New if released.subscriber => {
-            format!("pgleap validate {cluster}   (save any local writes; then: pgleap finish {cluster})")
-        }
-        Side::Old => {
-            format!("pgleap cancel {cluster}   (then {}, and start again)", recovery(released))
-        }
-        Side::New => format!("pgleap finish {cluster}"),
+        Side::Old => Next::run(end, cluster).remark(&format!("then {}, and start again", recovery(released))),
+        Side::New => Next::run(end, cluster),
     }
 }
 
@@ -127,7 +124,12 @@ pub fn problems(cluster: &str, writer: Side, guard: &GuardSpec, kept: &KeptWal) 
     let mut found = Vec::new();
     if let Some(released) = &kept.released {
         let message = slots_released(cluster, writer, kept, released).to_string();
-        found.push(problem("slots-released", Code::SlotsReleased, message, next(cluster, writer, released)));
+        found.push(problem(
+            "slots-released",
+            Code::SlotsReleased,
+            message,
+            next(cluster, writer, released).to_string(),
+        ));
     } else if urgency(kept).1 > 0 && kept.bytes >= kept.free_bytes / MIN_RETAINED_DIVISOR {
         let share = kept.free_bytes * 100 / kept.size_bytes.max(1);
         let (space, remedy) = if kept.is_budget {

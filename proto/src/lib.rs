@@ -9,6 +9,7 @@ mod diagnostic;
 pub mod fencing_token;
 pub mod handover;
 pub mod lsn;
+mod next;
 mod pooler;
 mod remote;
 pub mod side;
@@ -19,6 +20,7 @@ pub use bounds::MAX_MESSAGE_BYTES;
 pub use code::{Code, UnknownCode};
 pub use generated::pgleap::diagnostic::v1::Diagnostic;
 pub use lsn::Lsn;
+pub use next::Next;
 
 /// Generated from `proto/pgleap/*.proto`; the documentation is there.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

@@ -105,7 +105,7 @@ pub(super) fn add(status: &mut OperationStatus, problems: Vec<FollowerProblem>) 
         status.reason.clone_from(&first.message);
         status.diagnostic = Some(Diagnostic::new(Code::ClientPathBroken, &first.message));
         status.evidence = vec![format!("hint: {}", first.cure)];
-        status.next = format!("pgleap status {}   (after fixing the cause)", status.cluster);
+        status.suggest(super::next::after_fixing(&status.cluster));
     }
     status.needs_attention = true;
     status.problems.extend(problems);

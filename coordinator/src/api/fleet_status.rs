@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pgleap_common::units;
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{FleetSummary, OperationStatus, RolloutStatus, StateCount, Waiting, WaveStatus};
 use pgleap_proto::states::{OperationState, RolloutState, StepState, WaveState};
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::{Code, Diagnostic, Next};
 
 use crate::driver::LiveStatus;
 use pgleap_core::state::rollout::WaveWait;
@@ -44,10 +45,10 @@ pub(super) fn place(
     if operation.status == Lifecycle::Queued {
         let wait = admission.wait(state, operation);
         status.idle = matches!(wait, Some(Wait::Held { .. } | Wait::Wave { why: WaveWait::Failed(_), .. }));
-        status.next = match (&operation.place.hold, &wait) {
-            (_, Some(Wait::Held { name, .. })) => format!("pgleap proceed {name}"),
-            _ => format!("pgleap watch {}   (or cancel it: pgleap cancel {cluster})", operation.id),
-        };
+        status.suggest(match &wait {
+            Some(Wait::Held { name, .. }) => Next::run(Subcommand::Proceed, name),
+            _ => Next::run(Subcommand::Watch, &operation.id).or("or cancel it", Subcommand::Cancel, cluster),
+        });
         status.diagnostic = wait.map(|wait| wait.diagnostic()).or(live.waiting);
         let starting = || "starting: the cluster is being checked".to_owned();
         status.reason = status.diagnostic.as_ref().map_or_else(starting, Diagnostic::to_string);
@@ -65,6 +66,7 @@ fn is_ending(operation: &Operation) -> bool {
 
 fn describe_hold(status: &mut OperationStatus, operation: &Operation) {
     let cluster = &operation.plan.cluster;
+    let proceed = Next::run(Subcommand::Proceed, cluster);
     match operation.status {
         Lifecycle::Running => {
             let in_progress =
@@ -78,13 +80,13 @@ fn describe_hold(status: &mut OperationStatus, operation: &Operation) {
             let retains = operation.retains().map(|what| format!("; {what}")).unwrap_or_default();
             status.reason = format!("{}; {rest}{retains}", status.held);
             status.diagnostic = Some(Diagnostic::new(Code::OnHold, &status.reason));
-            status.next = format!("pgleap proceed {cluster}   (or undo everything: pgleap cancel {cluster})");
+            status.suggest(proceed.or("or undo everything", Subcommand::Cancel, cluster));
         }
         Lifecycle::Ready => {
             status.reason = format!("{}; {}", status.reason, status.held);
             let code = status.diagnostic.as_ref().and_then(Diagnostic::code).unwrap_or(Code::OnHold);
             status.diagnostic = Some(Diagnostic::new(code, &status.reason));
-            status.next = format!("pgleap proceed {cluster}");
+            status.suggest(proceed);
         }
         // The reason to stop is more urgent than the hold, which has its own line.
         _ => {}
@@ -147,7 +149,7 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
     let (name, reason, next) = match (&rollout.hold, &front.wait) {
         (Some(hold), _) => {
             let reason = format!("held by {} since {:.0}", hold.by, hold.since);
-            (RolloutState::Held, reason, format!("pgleap proceed {id}"))
+            (RolloutState::Held, reason, Next::run(Subcommand::Proceed, id))
         }
         (None, Some(WaveWait::Failed(_))) => {
             let first = failed.first().map_or("", String::as_str);
@@ -155,14 +157,14 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
             let retry = match state.operations.get(first).map(|operation| &operation.status) {
                 Some(Lifecycle::Cancelled) => {
                     let cluster = state.operations.get(first).map_or("", |operation| &operation.plan.cluster);
-                    format!("pgleap start {cluster}")
+                    Next::run(Subcommand::Start, cluster)
                 }
-                _ => format!("pgleap retry {first}"),
+                _ => Next::run(Subcommand::Retry, first),
             };
             (
                 RolloutState::Stopped,
                 format!("wave {wave} of {of} failed: {names}; later waves do not start"),
-                format!("{retry}   (or continue with the next wave: pgleap proceed {id})"),
+                retry.or("or continue with the next wave", Subcommand::Proceed, id),
             )
         }
         (None, Some(WaveWait::InProgress(number))) => {
@@ -170,16 +172,20 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
             (
                 RolloutState::Running,
                 format!("wave {wave} of {of} has {operations} in progress"),
-                String::new(),
+                Next::default(),
             )
         }
         (None, Some(WaveWait::Soaks(until))) => (
             RolloutState::Running,
             format!("wave {wave} of {of} soaks until {until:.0}"),
-            format!("pgleap hold {id}   (to stop here; or skip the soak time: pgleap proceed {id})"),
+            Next::run(Subcommand::Hold, id).remark("to stop here").or(
+                "or skip the soak time",
+                Subcommand::Proceed,
+                id,
+            ),
         ),
-        (None, None) if unfinished > 0 => (RolloutState::Running, String::new(), String::new()),
-        (None, None) => (RolloutState::Done, String::new(), String::new()),
+        (None, None) if unfinished > 0 => (RolloutState::Running, String::new(), Next::default()),
+        (None, None) => (RolloutState::Done, String::new(), Next::default()),
     };
     let waves = (0..).zip(&rollout.waves).map(|(n, wave): (usize, _)| WaveStatus {
         state: match n.cmp(&front.open) {
@@ -191,15 +197,17 @@ fn present(state: &State, rollout: &Rollout, now: Timestamp) -> RolloutStatus {
         total: count(wave.operations.len()),
         states: counts(wave.operations.iter().filter_map(|id| Some(state.operations.get(id)?.state()))),
     });
-    RolloutStatus {
+    let mut status = RolloutStatus {
         rollout: id.clone(),
         started_at: rollout.started_at.to_string(),
         started_by: rollout.started_by.clone(),
         state: name.into(),
         reason,
-        next,
         waves: waves.collect(),
-    }
+        ..RolloutStatus::default()
+    };
+    status.suggest(next);
+    status
 }
 
 fn counts(states: impl Iterator<Item = OperationState> + Clone) -> Vec<StateCount> {

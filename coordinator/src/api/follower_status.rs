@@ -1,12 +1,13 @@
 //! Adds replication problems to the status of an operation that is ready for switchover, or stopped then.
 
 use pgleap_proto::fleet::OperationStatus;
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::fleet::suggestion::Subcommand;
+use pgleap_proto::{Code, Diagnostic, Next};
 
 use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
 use pgleap_core::apply_health::{
-    CONFLICTS, DDL, Follower, Kind, Problem, of_condition, problems, resync, time_to_apply,
+    CONFLICTS, DDL, Follower, Kind, Problem, of_condition, problems, resync_options, time_to_apply,
 };
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::{Operation, Status as Lifecycle};
@@ -24,7 +25,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         status.diagnostic = Some(Diagnostic::new(first.code, &first.message));
         status.evidence = first.evidence.iter().cloned().chain([format!("hint: {}", first.hint)]).collect();
         if !operation.rehearsal {
-            status.next = next(operation, &found);
+            status.suggest(next(operation, &found));
         }
     }
     status.problems = found.into_iter().map(Problem::present).collect();
@@ -53,22 +54,24 @@ pub(super) fn certain_problems(
     found
 }
 
-fn next(operation: &Operation, found: &[Problem]) -> String {
-    let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
-    let verb = if writer == Side::Old { "switchover" } else { "reverse" };
+fn next(operation: &Operation, found: &[Problem]) -> Next {
+    let cluster = &operation.plan.cluster;
+    let switch =
+        if operation.traffic.writer == Side::Old { Subcommand::Switchover } else { Subcommand::Reverse };
+    let accept = |value: &str| Next::run(switch, cluster).options(&format!("--accept {value}"));
     if let Some(failed) = found.iter().find(|problem| problem.code == Code::TableResyncFailed) {
-        return format!("{}   (after fixing the cause)", resync(cluster, &failed.database, &failed.subject));
+        let options = resync_options(&failed.database, &failed.subject);
+        return Next::run(Subcommand::Resync, cluster).options(&options).remark("after fixing the cause");
     }
     if found.iter().all(|problem| matches!(problem.kind, Kind::Conflicts | Kind::Slow)) {
-        return format!("pgleap {verb} {cluster} --accept {CONFLICTS}   (after repairing these rows)");
+        return accept(CONFLICTS).remark("after repairing these rows");
     }
     if found
         .iter()
         .all(|problem| matches!(problem.kind, Kind::Ddl | Kind::DdlRunning | Kind::Setting | Kind::Slow))
     {
-        return format!("pgleap {verb} {cluster} --accept {DDL}   (if it is not needed there)");
+        return accept(DDL).remark("if it is not needed there");
     }
-    format!(
-        "pgleap status {cluster}   (replication resumes when the cause is fixed; then: pgleap {verb} {cluster})"
-    )
+    let status = Next::run(Subcommand::Status, cluster);
+    status.remark("replication resumes when the cause is fixed").or("then", switch, cluster)
 }

@@ -1,7 +1,9 @@
 //! The first line of the status.
 
 use pgleap_core::state::{Operation, Status};
+use pgleap_proto::Next;
 use pgleap_proto::fleet::OperationStatus;
+use pgleap_proto::fleet::suggestion::Subcommand;
 
 use super::unknown_status::is_monitored;
 use crate::driver::TrafficNow;
@@ -13,8 +15,8 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
         outage.as_ref().filter(|_| operation.status == Status::Ready && !status.needs_attention)
     {
         status.reason.clone_from(outage);
-        status.next =
-            format!("pgleap status {}   (after starting that server, or a failover)", operation.plan.cluster);
+        let next = Next::run(Subcommand::Status, &operation.plan.cluster);
+        status.suggest(next.remark("after starting that server, or a failover"));
     }
     let stop =
         || matches!(operation.status, Status::Stopped(_)).then(|| format!("stopped: {}", status.reason));

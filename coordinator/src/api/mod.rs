@@ -28,6 +28,7 @@ mod inspection;
 mod lag;
 mod members;
 mod metrics;
+mod next;
 mod operation_check;
 mod over;
 mod poolers;

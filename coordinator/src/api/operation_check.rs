@@ -13,7 +13,7 @@ use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 
-use super::status::next;
+use super::next;
 use crate::driver::TrafficNow;
 use pgleap_core::check::owners::Owners;
 use pgleap_core::check::{Facts, View, run_some};
@@ -110,7 +110,11 @@ fn operation_finding(operation: &Operation) -> Finding {
         PgVersion(plan.old_major),
         plan.new_major
     );
-    finding(OPERATION, (severity, format!("cluster {}", plan.cluster), message), next(operation))
+    finding(
+        OPERATION,
+        (severity, format!("cluster {}", plan.cluster), message),
+        next::of(operation).to_string(),
+    )
 }
 
 /// Each running node's server, by the node's name.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use pgleap_core::state::{Operation, Status};
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::{Code, Diagnostic, Next};
 
 /// Adds a problem for each host, in every state of an active operation; the playbook `upgrade` reads their code. They
 /// replace the problems about unknown facts, which they explain.
@@ -23,7 +24,9 @@ pub(super) fn add(
             status.evidence = vec![first.detail.clone(), format!("hint: {}", first.hint)];
         }
         status.needs_attention = true;
-        status.next = format!("pgleap status {}   (after updating those hosts)", operation.plan.cluster);
+        status.suggest(
+            Next::run(Subcommand::Status, &operation.plan.cluster).remark("after updating those hosts"),
+        );
     }
     let needs_attention = status.needs_attention;
     status.problems.extend(mismatches.into_iter().map(|(host, error)| FollowerProblem {

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use futures::future::{join_all, join3};
 use jiff::Timestamp;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::OnlyCopy;
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{
     Blocker, CoordinatorStatus, LagStatus, OperationStatus, PhaseTime, Reminder, StatusReply, StatusRequest,
     StepStatus,
 };
 use pgleap_proto::raft::MemberStatus;
 use pgleap_proto::states::StepState as ShownState;
-use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -20,12 +21,12 @@ use super::error::{find, refused};
 use super::over::over;
 use super::unknown_status::{self, Times};
 use super::{
-    Api, client_path, failover_status, fleet_status, follower_status, forecast, traffic_status, wal_status,
+    Api, client_path, failover_status, fleet_status, follower_status, forecast, next, traffic_status,
+    wal_status,
 };
 use crate::driver::{LiveStatus, TrafficNow};
 use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
-use pgleap_core::deletions::has_stopped_with;
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::operation::StepRecord;
 use pgleap_core::state::{Admission, Operation, Side, Stage, State, Status as Lifecycle, StepState, Verb};
@@ -118,12 +119,8 @@ impl Api {
                 inspection_age_seconds: inspection_age.map(|age| age.as_secs_f64()),
                 ..present(operation, lag, &live, now)
             };
-            if !status.blockers.is_empty() && status.next.starts_with("pgleap switchover ") {
-                let (cluster, id) = (&operation.plan.cluster, &operation.id);
-                status.next = format!(
-                    "pgleap status {cluster}   (resolve or accept the blockers; then: pgleap switchover {cluster}; \
-                     or undo everything: pgleap cancel {id})"
-                );
+            if !status.blockers.is_empty() && status.next_subcommand() == Some(Subcommand::Switchover) {
+                status.suggest(next::when_blocked(operation));
             }
             if !name.is_empty() && !status.over.is_empty() {
                 status.left.extend(super::deletions::saved_tasks(&view.state, operation));
@@ -248,7 +245,7 @@ fn present(
     let diagnostic = diagnostic(operation, &steps);
     let (reason, evidence) = reason(operation, diagnostic.as_ref());
     let (over, left) = over(operation);
-    OperationStatus {
+    let mut status = OperationStatus {
         operation: operation.id.clone(),
         cluster: operation.plan.cluster.clone(),
         old_major: operation.plan.old_major,
@@ -264,13 +261,14 @@ fn present(
         reason,
         diagnostic,
         evidence,
-        next: next(operation),
         lag,
         phases: phases(operation, now),
         over,
         left,
         ..OperationStatus::default()
-    }
+    };
+    status.suggest(next::of(operation));
+    status
 }
 
 fn present_step(
@@ -392,72 +390,6 @@ fn code_of(operation: &Operation, status: &OperationStatus, traffic: &TrafficNow
             .or_else(|| in_context(Occasion::Operation)),
     };
     code.map(String::from).unwrap_or_default()
-}
-
-/// The next command to type.
-pub(super) fn next(operation: &Operation) -> String {
-    let (id, cluster, writer) = (&operation.id, &operation.plan.cluster, operation.traffic.writer);
-    match &operation.status {
-        Lifecycle::Queued
-        | Lifecycle::Running
-        | Lifecycle::Cancelling
-        | Lifecycle::Switching
-        | Lifecycle::Finishing => {
-            format!("pgleap watch {id}")
-        }
-        Lifecycle::Stopped(_) if has_stopped_with(operation, Code::LocalWrites) => {
-            match operation.plan.uses_pglogical() {
-                true => {
-                    format!("pgleap evidence {cluster}   (once the rows are resolved: pgleap retry {id})")
-                }
-                false => format!("pgleap retry {id} --carry"),
-            }
-        }
-        Lifecycle::Stopped(stop) if stop.failover && writer == Side::New => {
-            format!(
-                "pgleap finish {cluster}   (or, once the former primary is primary again: pgleap retry {id})"
-            )
-        }
-        Lifecycle::Stopped(stop) if stop.cancelling || stop.finishing || writer == Side::New => {
-            format!("pgleap retry {id}")
-        }
-        Lifecycle::Stopped(stop) if stop.failover => {
-            format!("pgleap cancel {id}   (or, once the former primary is primary again: pgleap retry {id})")
-        }
-        Lifecycle::Stopped(_) => format!("pgleap retry {id}   (or undo everything: pgleap cancel {id})"),
-        Lifecycle::Ready if operation.plan.traffic_topology().is_none() => {
-            format!("pgleap cancel {id}   (undoes everything; its plan does not support a switchover)")
-        }
-        Lifecycle::Ready if operation.plan.steps.iter().any(|step| operation.is_converting(step)) => {
-            format!("pgleap watch {id}   (a member is being converted)")
-        }
-        Lifecycle::Ready
-            if operation.convertible().next().is_some() && !operation.conversion_strands_readers() =>
-        {
-            format!(
-                "pgleap convert {cluster}   (gives the new cluster a standby; or roll back: pgleap reverse {cluster})"
-            )
-        }
-        Lifecycle::Ready if operation.rehearsal => {
-            format!(
-                "pgleap cancel {id}   (or make it a real upgrade: pgleap start {cluster} --from-rehearsal)"
-            )
-        }
-        Lifecycle::Ready if writer == Side::Old => {
-            format!("pgleap switchover {cluster}   (or undo everything: pgleap cancel {id})")
-        }
-        Lifecycle::Ready => {
-            let plan = &operation.plan;
-            let swaps = plan.traffic_topology().is_some_and(|all| all.swaps_ports());
-            let option =
-                if swaps || plan.replaces_members() && plan.is_on_same_hosts() { " --take-port" } else { "" };
-            format!(
-                "pgleap finish {cluster}{option}   (or roll back to the old cluster: pgleap reverse {cluster})"
-            )
-        }
-        Lifecycle::Finished => String::new(),
-        Lifecycle::Cancelled => format!("pgleap start {cluster}"),
-    }
 }
 
 fn phases(operation: &Operation, now: Timestamp) -> Vec<PhaseTime> {

@@ -33,7 +33,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
                 Some(Diagnostic { code: first.code.clone(), ..Diagnostic::unspecified(&first.message) });
             status.evidence =
                 first.evidence.iter().cloned().chain([format!("hint: {}", first.cure)]).collect();
-            status.next = format!("pgleap status {}   (after fixing the cause)", status.cluster);
+            status.suggest(super::next::after_fixing(&status.cluster));
         }
         status.needs_attention = true;
     }

@@ -6,9 +6,10 @@ use pgleap_core::apply_health::WAIT_FOR_TABLES;
 use pgleap_core::format::seconds;
 use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::{Operation, Status as Lifecycle};
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus, WalStatus};
 use pgleap_proto::traffic::KeptWal;
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::{Code, Diagnostic, Next};
 use tokio::time::Instant;
 
 use crate::driver::{Fact, Freshness, MAX_FACT_AGE, TrafficNow, Unknown, guarded_nodes};
@@ -79,10 +80,10 @@ pub(super) fn add(
             status.evidence =
                 first.evidence.iter().cloned().chain([format!("hint: {}", first.cure)]).collect();
         }
-        status.next = format!("pgleap status {cluster}   (after fixing the cause)");
+        status.suggest(super::next::after_fixing(cluster));
     } else if is_ready && lacks_evidence && !status.needs_attention {
         status.reason = "the state of both clusters is being checked".to_owned();
-        status.next = format!("pgleap watch {cluster} --until-idle");
+        status.suggest(Next::run(Subcommand::Watch, cluster).options("--until-idle"));
     }
     status.needs_attention |= !problems.is_empty();
     status.problems.extend(problems);

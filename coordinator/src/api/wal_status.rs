@@ -33,7 +33,7 @@ pub(super) fn add(status: &mut OperationStatus, operation: &Operation, now: &Tra
     if let Some(released) = &kept.released
         && matches!(operation.status, Lifecycle::Stopped(_))
     {
-        status.next = next(cluster, writer, released);
+        status.suggest(next(cluster, writer, released));
         // Their hints promise that replication resumes, which it can only if the publisher has kept its slots.
         let consequences = [Code::ApplyFailed, Code::ReplicationGap].map(|code| code.to_string());
         status.problems.retain(|problem| released.subscriber || !consequences.contains(&problem.code));

@@ -2,6 +2,7 @@
 
 use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::OperationStatus;
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::states::OperationState;
 
 /// The checkbox for `--accept-warnings`. The others are values of `--accept`.
@@ -34,14 +35,32 @@ impl Action {
             .find(|action| action.verb() == verb)
     }
 
+    /// None: the page has no button for it.
+    fn of(subcommand: Subcommand) -> Option<Action> {
+        match subcommand {
+            Subcommand::Start => Some(Action::Start),
+            Subcommand::Hold => Some(Action::Hold),
+            Subcommand::Proceed => Some(Action::Proceed),
+            Subcommand::Retry => Some(Action::Retry),
+            Subcommand::Resync => Some(Action::Resync),
+            Subcommand::Switchover => Some(Action::Switchover),
+            Subcommand::Reverse => Some(Action::Reverse),
+            Subcommand::Finish => Some(Action::Finish),
+            Subcommand::Cancel => Some(Action::Cancel),
+            Subcommand::None
+            | Subcommand::Status
+            | Subcommand::Watch
+            | Subcommand::Evidence
+            | Subcommand::Validate
+            | Subcommand::Convert => None,
+        }
+    }
+
     /// The actions that the status recommends for this operation, with the final ones last.
     pub fn offered(status: &OperationStatus) -> Vec<Action> {
-        let commands = split_next(&status.next).filter_map(|(_, command)| {
-            let mut words = command.split(' ').skip(1);
-            let (verb, name) = (words.next()?, words.next()?);
-            Action::named(verb).filter(|_| name == status.cluster || name == status.operation)
-        });
-        let mut actions = Vec::from_iter(commands);
+        let own =
+            status.suggestions.iter().filter(|one| [&status.cluster, &status.operation].contains(&&one.name));
+        let mut actions = Vec::from_iter(own.filter_map(|one| Action::of(one.subcommand())));
         if actions.is_empty() && status.is(OperationState::Running) {
             actions = vec![Action::Hold, Action::Cancel];
         }
@@ -154,43 +173,38 @@ pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
     names.map(|name| name.trim_end_matches(['.', ':'])).filter(|name| !name.is_empty())
 }
 
-/// Splits the `next` of a status, such as `pgleap a   (remark; or: pgleap b)`, into remarks and their commands.
-/// Only the first command can contain users' names. They are quoted and may look like a remark, so it is never split.
-pub(super) fn split_next(next: &str) -> impl Iterator<Item = (&str, &str)> {
-    let (first, rest) =
-        next.strip_suffix(')').and_then(|text| text.rsplit_once("   (")).unwrap_or((next, ""));
-    std::iter::once(first).chain(rest.split("; ")).filter(|part| !part.is_empty()).map(|part| {
-        let after_remark = || part.find(": pgleap ").map_or(part.len(), |at| at + 2);
-        part.split_at(if part.starts_with("pgleap ") { 0 } else { after_remark() })
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::Next;
+
     use super::*;
 
     #[test]
-    fn buttons_are_the_commands_of_the_status() {
-        let offered = |state: &str, next: &str| {
-            let (cluster, operation) = ("shop".into(), "shop-1".into());
-            Action::offered(&OperationStatus {
-                cluster,
-                operation,
+    fn buttons_are_the_commands_of_the_status_whatever_its_remarks_say() {
+        let offered = |state: &str, next: Next| {
+            let mut status = OperationStatus {
+                cluster: "shop".into(),
+                operation: "shop-1".into(),
                 state: state.into(),
-                next: next.into(),
                 ..Default::default()
-            })
+            };
+            status.suggest(next);
+            Action::offered(&status)
         };
+        let switchover =
+            Next::run(Subcommand::Switchover, "shop").or("or; else", Subcommand::Cancel, "shop-1");
+        assert_eq!(offered("waiting", switchover), [Action::Switchover, Action::Cancel]);
         assert_eq!(
-            offered("waiting", "pgleap switchover shop   (or: pgleap cancel shop-1)"),
-            [Action::Switchover, Action::Cancel]
+            offered("running", Next::run(Subcommand::Watch, "shop-1")),
+            [Action::Hold, Action::Cancel]
         );
-        assert_eq!(offered("running", "pgleap watch shop-1"), [Action::Hold, Action::Cancel]);
-        assert_eq!(offered("queued", "pgleap proceed rollout-7"), []);
-        let in_order = "pgleap cancel shop   (then free disk space, and start again)";
-        assert_eq!(offered("stopped", in_order), [Action::Cancel]);
-        let resync = "pgleap resync shop --tables 'a   (pgleap finish shop b'   (after fixing the cause)";
-        assert_eq!(offered("waiting", resync), [Action::Resync]);
+        assert_eq!(offered("queued", Next::run(Subcommand::Proceed, "rollout-7")), []);
+        let cancel = Next::run(Subcommand::Cancel, "shop").remark("never: pgleap finish shop");
+        assert_eq!(offered("stopped", cancel), [Action::Cancel]);
+    }
+
+    #[test]
+    fn consents_are_the_flags_that_a_refusal_names() {
         let refusal = "with --accept no-archive. Or start with --accept-warnings.";
         assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["no-archive", WARNINGS]);
         let refusal = "(--accept ddl:public.t_1@0a1b2c3d) or --accept ddl.";

@@ -12,7 +12,7 @@ pub(super) fn capitalized(text: &str) -> String {
 pub(super) fn is_notable(event: &Event) -> bool {
     match event.kind.as_str() {
         "try" | "decided" | "served" | "started" | "resumed" | "undoing" | "undone" => false,
-        "done" => !["", "already done"].contains(&event.message.as_str()),
+        "done" => event.has_remark,
         _ => true,
     }
 }

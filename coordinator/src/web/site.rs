@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use pgleap_common::tls::Role;
-use pgleap_proto::Diagnostic;
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::web_server::Web;
 use pgleap_proto::fleet::{
     EndSessionsReply, EndSessionsRequest, LinkReply, LinkRequest, OperationStatus, PageReply, PageRequest,
     ReportReply, ReportRequest, SamplesReply, SamplesRequest,
 };
+use pgleap_proto::{Diagnostic, Next};
 use tonic::{Code, Request, Response, Status};
 
 use super::actions::{Action, is_rehearsing, situation};
@@ -269,14 +270,15 @@ fn spec(state: &State) -> Arc<FleetSpec> {
 }
 
 fn not_started(cluster: &ClusterSpec) -> OperationStatus {
-    OperationStatus {
+    let mut status = OperationStatus {
         cluster: cluster.name.clone(),
         old_major: cluster.old.version,
         new_major: cluster.new.version,
         state: pages::NOT_STARTED.into(),
-        next: format!("pgleap start {}", cluster.name),
         ..OperationStatus::default()
-    }
+    };
+    status.suggest(Next::run(Subcommand::Start, &cluster.name));
+    status
 }
 
 fn http_status(status: &Status) -> StatusCode {

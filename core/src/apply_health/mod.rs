@@ -424,10 +424,14 @@ impl Cause {
     }
 }
 
-/// The command that resynchronizes a table. Patterns have no quotes, so those of identifiers are removed.
+/// The command that resynchronizes a table.
 pub fn resync(cluster: &str, database: &str, table: &str) -> String {
-    let (database, table) = (sh(database), sh(&table.replace('"', "")));
-    format!("pgleap resync {cluster} --database {database} --tables {table}")
+    format!("pgleap resync {cluster} {}", resync_options(database, table))
+}
+
+/// The options of [`resync`]. Patterns have no quotes, so those of identifiers are removed.
+pub fn resync_options(database: &str, table: &str) -> String {
+    format!("--database {} --tables {}", sh(database), sh(&table.replace('"', "")))
 }
 
 /// What to do about a failing apply worker.

@@ -39,6 +39,9 @@ pub struct Event {
     /// What the operator accepted for the switchover that the event starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub accepted: Vec<String>,
+    /// Whether the step whose completion it records has reported something besides.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_remark: bool,
 }
 
 impl Event {
@@ -83,6 +86,7 @@ impl Events {
             message,
             diagnostic: None,
             accepted: Vec::new(),
+            has_remark: false,
         });
     }
 

@@ -133,6 +133,7 @@ fn convert_event(event: &mut Map<String, Value>) {
             let Some((_, accepted)) = message.split_once("; accepted: ") else { return };
             ("accepted", accepted.split(", ").collect())
         }
+        "done" => ("has_remark", json!(!["", "already done"].contains(&message))),
         // The further lines are evidence.
         "try-failed" | "decision-taken-back" => {
             ("diagnostic", json!(diagnostic_of(message.lines().next().unwrap_or_default())))

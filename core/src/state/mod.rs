@@ -251,6 +251,7 @@ impl State {
             ),
             diagnostic: None,
             accepted: Vec::new(),
+            has_remark: false,
         });
         let steps = plan.steps.iter().map(|step| (step.id.clone(), StepRecord::default())).collect();
         let operation = Operation {

@@ -382,6 +382,7 @@ fn queued(entry: EntryContext<'_>, new: &NewOperation, place: Scheduling) -> Ope
         ),
         diagnostic: None,
         accepted: Vec::new(),
+        has_remark: false,
     });
     Operation {
         id: id.clone(),

@@ -283,11 +283,10 @@ fn finish(
         (Outcome::Done { output, already }, Verb::Do) => {
             record.state = StepState::Done;
             record.output = output.as_deref().cloned().map(Arc::new);
-            let remark = match record.remark() {
-                remark if remark.is_empty() && *already => "already done".to_owned(),
-                remark => remark,
-            };
-            note(operation, entry, step, "done", &remark);
+            let remark = record.remark();
+            let has_remark = !remark.is_empty();
+            let message = if *already && !has_remark { "already done".to_owned() } else { remark };
+            operation.events.push(Event { has_remark, ..event(entry, step, "done", message) });
         }
         (Outcome::Done { .. }, Verb::Undo) => {
             record.state = StepState::Undone;
@@ -404,6 +403,7 @@ pub(super) fn event(entry: EntryContext<'_>, step: &str, kind: &str, message: St
         message,
         diagnostic: None,
         accepted: Vec::new(),
+        has_remark: false,
     }
 }
 

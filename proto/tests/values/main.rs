@@ -4,5 +4,6 @@ mod caller;
 mod diagnostic;
 mod fencing_token;
 mod lsn;
+mod next;
 mod side;
 mod states;

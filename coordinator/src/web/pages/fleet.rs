@@ -85,7 +85,7 @@ fn rollout(status: &RolloutStatus) -> Markup {
                 }
             }
             p { (prose(&status.reason)) }
-            div class="next" { (next_commands(&status.next)) }
+            div class="next" { (next_commands(&status.suggestions)) }
         }
     }
 }

@@ -112,7 +112,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
                     li { (button(visitor, status, action, action == Action::Switchover && needs_dry_run)) }
                 }
             }
-            div class="next" { (next_commands(&status.next)) (repairs(status)) }
+            div class="next" { (next_commands(&status.suggestions)) (repairs(status)) }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use pgleap_core::apply_health::resync;
+use pgleap_core::apply_health::{resync, resync_options};
 use pgleap_core::check::testing::movable;
 use pgleap_core::observations::{FINDINGS, PROBLEM, SETTINGS, VERSIONS};
 use pgleap_core::plan::{Phase, build};
@@ -11,11 +11,12 @@ use pgleap_core::state::events::Event;
 use pgleap_core::state::samples::envelope;
 use pgleap_core::state::sessions::Session;
 use pgleap_core::state::{Command, Position, State, traffic};
+use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{
     BalancerStatus, Blocker, FollowerProblem, LastSwitchover, NodeStatus, StepStatus, TrafficStatus,
 };
 use pgleap_proto::traffic::{ApplyRate, Timing};
-use pgleap_proto::{Code, Diagnostic};
+use pgleap_proto::{Code, Diagnostic, Next};
 
 use super::*;
 use crate::history::Series;
@@ -24,6 +25,10 @@ use crate::web::report::Report;
 const START: i64 = 1_800_000_240;
 /// Seconds after the start, target, and pause in microseconds. The latest is first.
 const SWITCHOVERS: [(i64, Side, u64); 2] = [(2700, Side::Old, 71_000), (1500, Side::New, 84_000)];
+
+fn or_cancel(subcommand: Subcommand) -> Next {
+    Next::run(subcommand, "ledger").or("or undo everything", Subcommand::Cancel, "ledger")
+}
 
 fn timestamp(second: i64) -> Timestamp {
     Timestamp::from_second(START + second).unwrap()
@@ -140,7 +145,7 @@ fn healthy() -> Cluster {
     }
     cluster.status.traffic = Some(shown);
     cluster.status.state = "waiting".into();
-    cluster.status.next = "pgleap switchover ledger   (or undo everything: pgleap cancel ledger)".into();
+    cluster.status.suggest(or_cancel(Subcommand::Switchover));
     cluster.status.apply_rates = vec![ApplyRate {
         database: "shop".into(),
         rows_per_second: 5200,
@@ -208,7 +213,7 @@ fn stopped_page_looks_stopped() {
     status.state = "stopped".into();
     status.reason = "could not connect to HAProxy: connection refused".into();
     status.code = "PGL-2129".into();
-    status.next = "pgleap retry ledger   (or undo everything: pgleap cancel ledger)".into();
+    status.suggest(or_cancel(Subcommand::Retry));
     let balancers = vec![BalancerStatus { effective: -1, ..Default::default() }];
     status.traffic = Some(TrafficStatus { balancers, ..Default::default() });
     let expected = [
@@ -259,10 +264,11 @@ fn messages_never_become_commands() {
 
 #[test]
 fn name_in_a_command_stays_one_quoted_word() {
-    let commands = |table: &str, suffix: &str| {
+    let commands = |table: &str| {
         let mut cluster = healthy();
         let text = resync("ledger", "shop", table);
-        cluster.status.next = format!("{text}{suffix}");
+        let next = Next::run(Subcommand::Resync, "ledger").options(&resync_options("shop", table));
+        cluster.status.suggest(next.remark("after fixing the cause"));
         cluster.status.problems = vec![FollowerProblem {
             database: "shop".into(),
             table: table.into(),
@@ -272,10 +278,8 @@ fn name_in_a_command_stays_one_quoted_word() {
         Vec::from_iter(copyable(&operation(&visitor(), &cluster, "").html).into_iter().map(str::to_owned))
     };
     let quoted = "pgleap resync ledger --database shop --tables 'a   (pgleap status;id; b)'";
-    for suffix in ["", "   (after fixing the cause)"] {
-        assert_eq!(commands("a   (pgleap status;id; b)", suffix), [quoted; 2]);
-        assert_eq!(commands("a\u{3}id\n", suffix), [""; 0]);
-    }
+    assert_eq!(commands("a   (pgleap status;id; b)"), [quoted; 2]);
+    assert_eq!(commands("a\u{3}id\n"), [""; 0]);
 }
 
 #[test]
@@ -327,6 +331,7 @@ fn report_has_observations_failures_and_each_pause_once() {
         message: "writes go to the old cluster; clients waited 71 ms".into(),
         diagnostic: None,
         accepted: Vec::new(),
+        has_remark: false,
     });
     let mut audit = Audit::default();
     let note = |verb, subject, detail| Note::new(verb, "ledger", subject, detail);

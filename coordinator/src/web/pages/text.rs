@@ -6,10 +6,10 @@ use maud::{Markup, html};
 use pgleap_core::check::describe;
 use pgleap_core::codes::entries;
 use pgleap_proto::Code;
-use pgleap_proto::fleet::PageReply;
+use pgleap_proto::fleet::suggestion::Subcommand;
+use pgleap_proto::fleet::{PageReply, Suggestion};
 
 use super::{Refresh, page};
-use crate::web::actions::split_next;
 use crate::web::login::Visitor;
 use crate::web::sentences::capitalized;
 
@@ -24,13 +24,17 @@ pub(super) fn command(text: &str) -> Markup {
     }
 }
 
-/// The `next` of a status, with each command on its own line.
-pub(super) fn next_commands(next: &str) -> Markup {
+/// What a status suggests, with each command on its own line.
+pub(super) fn next_commands(suggestions: &[Suggestion]) -> Markup {
     html! {
-        @for (remark, text) in split_next(next) {
-            @let is_final = remark.is_empty() && text.starts_with("pgleap finish ");
-            @let remark = if is_final { "to finish, which cannot be undone: " } else { remark };
-            p { span class="dim" { (capitalized(remark)) } @if !text.is_empty() { (command(text)) } }
+        @for one in suggestions {
+            @let is_final = one.remark.is_empty() && one.subcommand() == Subcommand::Finish;
+            @let remark = capitalized(if is_final { "to finish, which cannot be undone" } else { &one.remark });
+            @if let Some(text) = one.command() {
+                p { span class="dim" { @if !remark.is_empty() { (remark) ": " } } (command(&text)) }
+            } @else {
+                p { span class="dim" { (remark) } }
+            }
         }
     }
 }
@@ -97,6 +101,9 @@ fn without_links(markdown: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::Next;
+    use pgleap_proto::fleet::OperationStatus;
+
     use super::super::tests::copyable;
     use super::*;
 
@@ -111,9 +118,15 @@ mod tests {
 
     #[test]
     fn remarks_are_not_copied() {
-        let html = next_commands("pgleap convert a   (adds a standby; or roll back: pgleap reverse a)");
-        assert_eq!(copyable(&html.into_string()), ["pgleap convert a", "pgleap reverse a"]);
-        assert!(next_commands("pgleap finish a").into_string().contains("cannot be undone"));
-        assert_eq!(next_commands("").into_string(), "");
+        let html = |next: Next| {
+            let mut status = OperationStatus::default();
+            status.suggest(next);
+            next_commands(&status.suggestions).into_string()
+        };
+        let convert = Next::run(Subcommand::Convert, "a").remark("adds a standby");
+        let convert = html(convert.or("or roll back", Subcommand::Reverse, "a"));
+        assert_eq!(copyable(&convert), ["pgleap convert a", "pgleap reverse a"]);
+        assert!(html(Next::run(Subcommand::Finish, "a")).contains("cannot be undone"));
+        assert_eq!(html(Next::default()), "");
     }
 }

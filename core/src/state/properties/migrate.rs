@@ -173,6 +173,13 @@ fn switchover_of_release_0_1_keeps_its_attempt_and_its_consent() {
 }
 
 #[test]
+fn completed_steps_keep_their_remarks() {
+    let events = ["", "already done", "2 indexes were rebuilt"].map(|message| stored_event("done", message));
+    let operation = restore(json!({ "events": events }));
+    assert_eq!(Vec::from_iter(operation.events.iter().map(|event| event.has_remark)), [false, false, true]);
+}
+
+#[test]
 fn failovers_of_format_6_keep_their_meaning() {
     let in_format_6 = |command: Command| {
         let mut command = json!(command);
