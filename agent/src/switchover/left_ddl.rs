@@ -1,8 +1,8 @@
 //! Finds DDL of the source that has arrived on the target and has not run there. The monitor lists such
 //! statements every few seconds, which misses the last ones before the fence.
 
+use pgleap_common::statements::ddl::outcome::NOTICE;
 use pgleap_common::statements::ddl::{COMPARE, GAP, MAINTENANCE, REINDEX, RESYNC};
-use pgleap_host::upgrade::altered_settings::NOTICE_PREFIX;
 use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{ident, literal};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
@@ -29,7 +29,7 @@ impl LeftDdl {
         if !ddl::is_recorded(&database.session, &view.cluster.tag).await? {
             return Ok(LeftDdl(None));
         }
-        let notice = literal(NOTICE_PREFIX);
+        let notice = literal(NOTICE);
         let sql = format!(
             "SELECT tag FROM {table} WHERE {IS_LEFT} AND (tag <> '{COMPARE}' OR facts ? 'blocks') \
              AND strpos(outcome, {notice}) <> 1 \

@@ -2,7 +2,7 @@
 
 use pgleap_agent::monitor::tasks::resync::replication;
 use pgleap_agent::step::of;
-use pgleap_common::statements::ddl::LOST;
+use pgleap_common::statements::ddl::outcome::LOST;
 use pgleap_common::statements::{beat, record_positions};
 use pgleap_proto::node::Conninfo;
 use pgleap_proto::step::action::Kind;

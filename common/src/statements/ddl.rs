@@ -5,6 +5,7 @@
 
 mod access;
 pub mod migrate;
+pub mod outcome;
 
 use pgleap_proto::Code;
 
@@ -34,8 +35,6 @@ pub const REINDEX: &str = "REINDEX";
 pub const GAP: &str = "GAP";
 /// The tag of a row that stands for a script of `pgleap ddl run`, or for maintenance that was undone.
 pub const MAINTENANCE: &str = "MAINTENANCE";
-/// The stored outcome of a statement that the subscriber has received, and the publisher no longer has. Never reword it.
-pub const LOST: &str = "failed: the publisher lost it in a failover";
 
 const BASE: &str = include_str!("ddl/base.sql");
 /// The scripts that [`migrate::update`] runs again, so they define only functions. These refer to those of later scripts.
@@ -190,7 +189,7 @@ fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
         .replace("{loading_lsn}", &list(&[LOADING_LSN]))
         .replace("{version}", &VERSION.to_string())
         .replace("{waiting}", &format!("[{}]", Code::SubscriberLagging))
-        .replace("{lost}", &list(&[LOST]))
+        .replace("{lost}", &list(&[outcome::LOST]))
         .replace("{schema_name}", &list(&[schema]))
         .replace("{copy}", &ident(&copy_schema(schema)))
         .replace("{schema}", &ident(schema))

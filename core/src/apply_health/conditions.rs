@@ -43,11 +43,9 @@ pub fn of_condition(follower: Follower<'_>, condition: &Condition) -> Problem {
 }
 
 fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (String, String) {
-    let Condition { database, subject, command, id, .. } = condition;
+    let Condition { database, subject, command, id, cause, .. } = condition;
     let name = &follower.node.name;
     let writer = follower.side.other();
-    // The messages below say so themselves.
-    let cause = condition.cause.trim_start_matches("not replicated: ");
     let what = if subject.is_empty() { command.clone() } else { format!("{command} of {subject}") };
     let [show, retry, done] =
         ["show", "retry", "done"].map(|verb| format!("\"pgleap ddl {verb} {} {id}\"", follower.cluster));
@@ -90,10 +88,7 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
             (format!("table {subject} is being resynchronized on {name}"), WAIT_FOR_TABLES.into())
         }
         Code::TableResyncFailed => (
-            format!(
-                "could not resynchronize table {subject} on {name}: {}",
-                cause.trim_start_matches("failed: ")
-            ),
+            format!("could not resynchronize table {subject} on {name}: {cause}"),
             format!("Fix the cause, and then run \"{}\".", resync(follower.cluster, database, subject)),
         ),
         Code::DdlStillRunning if command == "REINDEX" => (
@@ -112,11 +107,8 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         ),
         Code::MaintenanceFailed => (
             match subject.as_str() {
-                "" => format!("maintenance on {name} {cause}"),
-                _ => format!(
-                    "maintenance of {subject} on {name} was undone: {}",
-                    cause.trim_start_matches("failed: ")
-                ),
+                "" => format!("maintenance on {name} failed: {cause}"),
+                _ => format!("maintenance of {subject} on {name} was undone: {cause}"),
             },
             format!(
                 "Read the statements with {show}. Repeat what you need with \"pgleap ddl run\". Then run {done}."

@@ -227,9 +227,9 @@ fn lost_ddl_blocks_a_switchover_and_a_repaired_gap_does_not() {
 
 #[test]
 fn failed_resynchronization_needs_attention() {
-    let failed = Condition::of_command("shop", RESYNC, "public.t".into(), "failed: disk full".into(), true);
+    let failed = Condition::of_command("shop", RESYNC, "public.t".into(), "disk full".into(), true);
     let found = of_conditions(Side::New, vec![failed]).remove(0);
-    assert!(found.blocker().accept.is_empty() && !found.message.contains("failed:"), "{found:?}");
+    assert!(found.blocker().accept.is_empty() && found.message.ends_with(": disk full"), "{found:?}");
     assert!(found.code == Code::TableResyncFailed && found.certain && found.needs_attention(), "{found:?}");
 }
 

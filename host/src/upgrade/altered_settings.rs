@@ -7,9 +7,6 @@ use pgleap_system::error::{Result, WithContext};
 
 use super::settings_table::{RENAMED, SET_BY_OPERATION, is_per_cluster};
 
-/// Prefix of the stored outcome of a change that needs no decision.
-pub const NOTICE_PREFIX: &str = "told: ";
-
 /// One change on the publisher.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
@@ -61,7 +58,7 @@ pub enum Outcome {
 pub async fn apply(session: &Session, change: &Change, major: u32) -> Result<Outcome> {
     Ok(match decide(change, &own(session, &translated(&change.name, major)).await?, major) {
         Decision::Nothing => Outcome::Unchanged,
-        Decision::Manual(why) => Outcome::NotApplied(format!("not replicated: {why}")),
+        Decision::Manual(why) => Outcome::NotApplied(why),
         Decision::Notice(why) => Outcome::Notice(why),
         Decision::Run(statement) => match session.batch_execute(&statement).await.with_context(|| "failed") {
             Ok(()) => {

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use pgleap_common::statements::ddl::{GAP, LOST, REINDEX};
+use pgleap_common::statements::ddl::outcome::{FAILED, Outcome};
+use pgleap_common::statements::ddl::{GAP, REINDEX};
 use pgleap_host::task::Task;
-use pgleap_host::upgrade::altered_settings;
 use pgleap_postgres::shared;
 use pgleap_postgres::sql::{self, Session, ident};
 use pgleap_proto::traffic::Condition;
@@ -65,27 +65,28 @@ pub(in crate::monitor) async fn list(monitored: Arc<MonitoredNode>) -> Result<()
             // A long table may need more time than the heartbeat's session has.
             Err(_) => sql::connect(node, database).await?.query(&sql, &[]).await.with_context(context)?,
         };
-        left.extend(rows.iter().map(|row| {
-            let outcome: &str = row.get(3);
-            let notice = outcome.strip_prefix(altered_settings::NOTICE_PREFIX);
-            let reason = if matches!(outcome, "later" | "pending") {
-                String::new()
-            } else {
-                redacted(notice.unwrap_or(outcome))
-            };
-            let mut condition = Condition {
-                id: row.get(0),
-                ..Condition::of_command(database, row.get(1), row.get(2), reason, notice.is_none())
-            };
-            if outcome == LOST {
-                condition.code = Code::DdlLostInFailover.to_string();
-                condition.set_severity(Severity::Error);
-            }
-            condition
-        }));
+        left.extend(rows.iter().map(|row| condition(database, row)));
     }
     monitored.set_conditions(Source::Ddl, left);
     Ok(())
+}
+
+/// `row` has the id, the tag, the object and the outcome.
+fn condition(database: &str, row: &Row) -> Condition {
+    let with = |reason: &str, blocks: bool| Condition {
+        id: row.get(0),
+        ..Condition::of_command(database, row.get(1), row.get(2), redacted(reason), blocks)
+    };
+    match Outcome::parse(row.get(3)) {
+        Outcome::Waiting => with("", true),
+        Outcome::Notice(reason) => with(reason, false),
+        Outcome::Left(reason) => with(reason, true),
+        Outcome::Lost => Condition {
+            code: Code::DdlLostInFailover.to_string(),
+            severity: Severity::Error.into(),
+            ..with("", true)
+        },
+    }
 }
 
 /// Runs one statement at a time.
@@ -138,7 +139,7 @@ impl Deferred {
         let outcome = match run(monitored, &session, &next, &row).await {
             Ok(()) => "done".to_owned(),
             Err(error) if self.failures.allow_retry(&error) && !error.is_permanent() => return Err(error),
-            Err(error) => format!("failed: {error}"),
+            Err(error) => format!("{FAILED}{error}"),
         };
         self.failures = Failures::default();
         // Users' code may have run in the first session.

@@ -1,6 +1,7 @@
 //! Applies the changes by `ALTER SYSTEM` that version 1 of the installed SQL has left as rows.
 
-use pgleap_host::upgrade::altered_settings::{self, Change, NOTICE_PREFIX, Outcome};
+use pgleap_common::statements::ddl::outcome::NOTICE;
+use pgleap_host::upgrade::altered_settings::{self, Change, Outcome};
 use pgleap_postgres::sql::{Session, ident};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
@@ -45,7 +46,7 @@ async fn apply(home: &Session, node: &Node, change: &Change) -> Result<String> {
     Ok(match altered_settings::apply(home, change, node.major).await? {
         Outcome::Unchanged => "done".to_owned(),
         Outcome::Altered => altered_settings::reload(home).await.map(|()| "done".to_owned())?,
-        Outcome::Notice(reason) => format!("{NOTICE_PREFIX}{reason}"),
+        Outcome::Notice(reason) => format!("{NOTICE}{reason}"),
         Outcome::NotApplied(reason) => reason,
     })
 }

@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use pgleap_common::statements::ddl::outcome::FAILED;
 use pgleap_proto::agent::DdlStatement;
 use pgleap_proto::node::Node;
 use pgleap_system::error::redact::redacted;
@@ -126,7 +127,7 @@ pub async fn run(node: &Node, database: &str, schema: &str, id: &str) -> Result<
         }
         Err(error) => {
             run.clean_up().await?;
-            redacted(format!("failed: {error}"))
+            redacted(format!("{FAILED}{error}"))
         }
     };
     Ok(run.control.query(END, &[&id, &outcome]).await?.pop().map(|_| outcome))

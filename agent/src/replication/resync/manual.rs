@@ -1,5 +1,6 @@
 //! `pgleap ddl`: shows the statements that are left to the operator, replays one again, or marks it as done.
 
+use pgleap_common::statements::ddl::outcome::{FAILED, LOST};
 use pgleap_proto::agent::{DdlAction, DdlReply, DdlStatement, NodeDdlRequest};
 use pgleap_system::error::{Code, Result, StepError, required};
 
@@ -30,7 +31,7 @@ const SKIP: &str = "
 /// A statement can be replayed out of order unless it comes with rows, or a later one has changed the same object.
 const TAKE: &str = "
     DELETE FROM {schema}.ddl AS entry
-    WHERE id::text = $1 AND outcome LIKE 'failed: %' AND outcome NOT LIKE '%lost it in a failover' AND problem IS NULL
+    WHERE id::text = $1 AND strpos(outcome, $2) = 1 AND outcome <> $3 AND problem IS NULL
       AND NOT facts ?| '{empty, keep_readers, tables}' AND tag <> 'MAINTENANCE'
       AND NOT EXISTS (SELECT FROM {schema}.ddl WHERE outcome = 'done' AND at > entry.at
         AND {schema}.affected(facts) && {schema}.affected(entry.facts))
@@ -123,7 +124,7 @@ async fn resolve(tasks: &Tasks, action: DdlAction, id: &str) -> Result<()> {
             ] {
                 tasks.query(sql, &[]).await?;
             }
-            let entry = tasks.query(TAKE, &[&id]).await?.pop().ok_or_else(|| {
+            let entry = tasks.query(TAKE, &[&id, &FAILED, &LOST]).await?.pop().ok_or_else(|| {
                 refusal(
                     "the statement cannot be replayed, or a later one has changed the same object",
                     "Make the change on the subscriber yourself, and then run \"pgleap ddl done\".",
