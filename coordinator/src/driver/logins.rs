@@ -1,5 +1,5 @@
 //! Collects what [`Logins`] needs from the agents of the poolers and of both primaries. An agent that is
-//! unreachable, or too old for the request, leaves its part empty.
+//! unreachable leaves its part empty.
 
 use futures::future::{OptionFuture, join_all};
 use pgleap_proto::agent::{

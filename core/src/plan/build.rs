@@ -246,11 +246,6 @@ fn step(
         _ => None,
     };
     let expand = |text: &str| {
-        // A copy has no relinked standbys.
-        let text = text
-            .strip_suffix(" again if their files differ")
-            .filter(|_| draft.cluster.method() == Method::Copy)
-            .unwrap_or(text);
         let upstream = if row.name == "rehearse" { draft.schema_source() } else { draft.upstream };
         text.replace("{node}", subject.name())
             .replace("{upstream}", &upstream.name)

@@ -126,7 +126,7 @@ BEGIN
 END $$;
 ALTER FUNCTION {schema}.empty_without_checks SET pgleap.local = 'internal' SET client_min_messages = error;
 
--- Before SQL version 7, `saved` had four elements.
+-- What `saved` lacks stays as it is.
 CREATE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS $$
   UPDATE pg_class SET relkind = (saved ->> 0)::"char", relhastriggers = (saved ->> 1)::boolean,
     relhasrules = (saved ->> 2)::boolean, relchecks = (saved ->> 3)::int,

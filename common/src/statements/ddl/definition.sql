@@ -298,7 +298,7 @@ LANGUAGE sql STABLE {portable} AS $$
       END,
       CASE WHEN relispartition AND NOT {schema}.has_other_owner(id) THEN owner END, NULL
     FROM r, (SELECT inhparent::regclass FROM pg_inherits WHERE inhrelid = id ORDER BY inhseqno) AS p(parent)
-    -- Those of stage 6 are never removed, because a publisher with SQL version 2 or 3 does not describe them.
+    -- Those of stage 6 are never removed, because a recorded definition may lack them.
     UNION ALL SELECT m.key, 6, m.statement, NULL, NULL, NULL FROM {schema}.memberships(id) AS m
     -- INHERIT leaves columns and constraints local, so that they would remain when the parent drops them.
     UNION ALL

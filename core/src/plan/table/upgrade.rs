@@ -269,7 +269,7 @@ pub(super) static ROWS: &[Row] = &[
         name: "clone_node",
         each: Replica,
         at: At::Node,
-        title: "Clone {node} from {leader} again if their files differ",
+        title: "Clone {node} from {leader}, unless it has the same files",
         undo: Some("stops the standby and removes the clone"),
         waits_for: Some("the base backup, if one is needed"),
         after: &[Same(Upgrade, "create_physical_slot"), Same(Upgrade, "verify_relink")],
