@@ -50,8 +50,31 @@
         name: pgleap.pgleap.coordinator
         tasks_from: restart.yml
 
+# A switchover or finish can begin just before that restart, and its clients then wait for its agents.
+- name: Restart the agents of interrupted switchovers together
+  hosts: pgleap_agents
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Read the status
+      ansible.builtin.include_role:
+        name: pgleap.pgleap.coordinator
+        tasks_from: status.yml
+
+    - name: Find their hosts
+      ansible.builtin.set_fact:
+        upgrade_is_awaited: >-
+          {{ agent_host | default(inventory_hostname)
+          in coordinator_moving | map(attribute='steps') | flatten | map(attribute='host') | list }}
+
+    - name: Restart an agent
+      ansible.builtin.include_role:
+        name: pgleap.pgleap.agent
+        tasks_from: restart.yml
+      when: upgrade_is_awaited
+
 # Load balancers ask the agents which standbys may serve reads.
-- name: Restart the agents one at a time
+- name: Restart the other agents one at a time
   hosts: pgleap_agents
   become: true
   gather_facts: false
@@ -62,3 +85,4 @@
       ansible.builtin.include_role:
         name: pgleap.pgleap.agent
         tasks_from: restart.yml
+      when: not upgrade_is_awaited

@@ -1,17 +1,18 @@
 //! The playbook `upgrade` replaces the packages of the newest release on real hosts, during an operation and under load.
 //!
 //! Verifies that:
-//! - during a switchover it refuses and changes nothing, as does `install` with the new packages;
+//! - during a switchover or a finish it refuses and changes nothing, as does `install` with the new packages;
 //! - no transaction fails during the update, or in the switchover, rollback and finish after it;
 //! - the release's command line works throughout;
-//! - a second run changes nothing.
+//! - a second run changes nothing;
+//! - a switchover that begins after its last check does not wait for the hosts of other clusters.
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::fleet_file::PoolerEntry;
 use pgleap_tests::harness::postgres::APP;
 use pgleap_tests::harness::{connect, eventually, skip};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
-use pgleap_tests::ledger::{self, Ledger, Target};
+use pgleap_tests::ledger::{self, Ledger, Record, Target};
 use tokio_postgres::Config;
 
 use crate::hosts::{DATA, fleet_file, old_cluster, upgrade};
@@ -20,27 +21,97 @@ use crate::released::releases;
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 const PASSWORD: &str = "ledger";
 const POOLER_PORT: u16 = 6432;
-const FAILPOINTS: &str = "/var/lib/pgleap/coordinator";
+const COORDINATOR_FAILPOINTS: &str = "/var/lib/pgleap/coordinator";
+const AGENT_FAILPOINTS: &str = "/var/lib/pgleap/agent";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
+    let Some(hosts) = &boot(&HOSTS).await? else { return Ok(()) };
+    let inventory = &Inventory::write(hosts, &HOSTS, |_| AgentVars::default())?;
+    let (operator, load) = ready_with_the_release(hosts, inventory).await?;
+
+    let armed = format!("{COORDINATOR_FAILPOINTS}/switchover.armed.hold");
+    on_every_host(hosts, &format!("touch {armed}"))?;
+    operator.pgleap(&["switchover", "ledger", "--no-wait"])?;
+    refuses(hosts, inventory, "upgrade", 1).await?;
+    refuses(hosts, inventory, "install", 1).await?;
+    on_every_host(hosts, &format!("rm {armed}"))?;
+    until_switched(&operator).await?;
+    operator.pgleap(&["reverse", "ledger"])?;
+
+    upgrade(hosts, inventory, 1).await?;
+    let again = inventory.play(hosts, "upgrade", 1, &[]).await?;
+    ensure!(again.changed == 0, "a second run changes something:\n{}", again.output);
+    for (verb, writer) in [("switchover", "new"), ("reverse", "old"), ("switchover", "new")] {
+        operator.pgleap(&[verb, "ledger"])?;
+        ensure!(operator.operation()?["traffic"]["writer"] == writer, "{verb} has not moved the writes");
+        commit_more(&load).await?;
+    }
+
+    let undoing = format!("{AGENT_FAILPOINTS}/undo.before-journal.hold");
+    on_every_host(hosts, &format!("touch {undoing}"))?;
+    operator.pgleap(&["finish", "ledger", "--yes", "--no-wait"])?;
+    refuses(hosts, inventory, "upgrade", 2).await?;
+    on_every_host(hosts, &format!("rm {undoing}"))?;
+    operator.pgleap(&["watch", "ledger", "--until-idle"])?;
+    ensure!(operator.operation()?["state"] == "finished", "{:#}", operator.operation()?);
+    let record = load.stop().await?;
+    record.none_failed()?;
+    verify(hosts, &record).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn playbook_first_restarts_the_agents_of_an_interrupted_switchover() -> Result<()> {
+    let Some(hosts) = &boot(&["other", "h1", "h2", "h3"]).await? else { return Ok(()) };
+    let inventory = &Inventory::write(hosts, &["h1"], |_| AgentVars::default())?;
+    let (operator, load) = ready_with_the_release(hosts, inventory).await?;
+    let coordinator = DelayedStop::of(hosts, "h1", "pgleap-coordinator")?;
+    let other_agent = DelayedStop::of(hosts, "other", "pgleap-agent")?;
+
+    let switch = async {
+        coordinator.until_requested().await?;
+        let decided = format!("{COORDINATOR_FAILPOINTS}/switchover.decided");
+        hosts.machine("h1").ssh(&format!("touch {decided}.hold"))?;
+        operator.pgleap(&["switchover", "ledger", "--no-wait"])?;
+        until_exists(hosts, "h1", &format!("{decided}.held")).await?;
+        coordinator.allow()?;
+        other_agent.until_requested().await?;
+        until_switched(&operator).await?;
+        commit_more(&load).await?;
+        other_agent.allow()
+    };
+    tokio::try_join!(inventory.play(hosts, "upgrade", 1, &[]), switch)?;
+    verify(hosts, &load.stop().await?).await
+}
+
+/// None: the test cannot run here.
+async fn boot(names: &[&str]) -> Result<Option<Hosts>> {
     if let Some(why) = impossible()? {
         skip(&format!("cannot create containers: {why}"));
-        return Ok(());
+        return Ok(None);
     }
-    let hosts = &Hosts::boot(&HOSTS).await?;
-    let Some(version) = hosts.binaries.setting("PGLEAP_RELEASED_PACKAGES") else {
+    let hosts = Hosts::boot(names).await?;
+    if hosts.binaries.setting("PGLEAP_RELEASED_PACKAGES").is_none() {
         skip("the packages of the newest release are not built; run `make setup-releases`");
-        return Ok(());
-    };
-    on_every_host(
-        hosts,
-        &format!(
-            "install -D /dev/stdin /etc/systemd/system/pgleap-coordinator.service.d/failpoints.conf <<EOF\n\
-             [Service]\nEnvironment=PGLEAP_FAILPOINTS={FAILPOINTS}\nEOF"
-        ),
-    )?;
-    let inventory = &Inventory::write(hosts, &HOSTS, |_| AgentVars::default())?;
+        return Ok(None);
+    }
+    Ok(Some(hosts))
+}
+
+/// Installs the newest release, and upgrades a cluster with it until it is ready for switchover. The load continues.
+async fn ready_with_the_release<'h>(
+    hosts: &'h Hosts,
+    inventory: &Inventory,
+) -> Result<(Operator<'h>, Ledger)> {
+    for (unit, directory) in
+        [("pgleap-coordinator", COORDINATOR_FAILPOINTS), ("pgleap-agent", AGENT_FAILPOINTS)]
+    {
+        on_every_host(
+            hosts,
+            &add_to_unit(unit, "failpoints", &format!("Environment=PGLEAP_FAILPOINTS={directory}")),
+        )?;
+    }
+    let version = hosts.binaries.setting("PGLEAP_RELEASED_PACKAGES").context("no packages")?;
     inventory.play_version(hosts, "install", version, &[]).await?;
     let mut operator = Operator::of(hosts, inventory);
     operator.release = Some(releases()?.0);
@@ -55,53 +126,77 @@ async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     operator.pgleap(&["fleet", "apply", &path.display().to_string()])?;
     operator.pgleap(&["start", "ledger", "--accept-warnings"])?;
     operator.pgleap(&["watch", "ledger", "--until-idle"])?;
-
-    refuses_during_a_switchover(hosts, inventory, &operator).await?;
-    operator.pgleap(&["reverse", "ledger"])?;
-    upgrade(hosts, inventory, 1).await?;
-    let again = inventory.play(hosts, "upgrade", 1, &[]).await?;
-    ensure!(again.changed == 0, "a second run changes something:\n{}", again.output);
-
-    for (verb, writer) in [("switchover", "new"), ("reverse", "old"), ("switchover", "new")] {
-        operator.pgleap(&[verb, "ledger"])?;
-        ensure!(operator.operation()?["traffic"]["writer"] == writer, "{verb} has not moved the writes");
-        let before = load.acknowledged();
-        eventually("more commits", STAGE_TIMEOUT, async || {
-            Ok((load.acknowledged() > before + 50).then_some(()))
-        })
-        .await?;
-    }
-    operator.pgleap(&["finish", "ledger", "--yes"])?;
-    let record = load.stop().await?;
-    record.none_failed()?;
-    ledger::verify(&record, |_| login(hosts, "h2", 5432)).await?.require("the new primary")?;
-    println!("{} commits, each exactly once", record.acknowledged());
-    Ok(())
+    Ok((operator, load))
 }
 
-async fn refuses_during_a_switchover(
-    hosts: &Hosts,
-    inventory: &Inventory,
-    operator: &Operator<'_>,
-) -> Result<()> {
-    let hold = format!("{FAILPOINTS}/switchover.armed.hold");
-    on_every_host(hosts, &format!("touch {hold}"))?;
-    operator.pgleap(&["switchover", "ledger", "--no-wait"])?;
+async fn refuses(hosts: &Hosts, inventory: &Inventory, playbook: &str, revision: u32) -> Result<()> {
     let installed =
         "dpkg-query -W pgleap pgleap-agent; systemctl show -P MainPID pgleap-agent pgleap-coordinator";
     let before = on_every_host(hosts, installed)?;
-    for playbook in ["upgrade", "install"] {
-        let refusal = inventory.play(hosts, playbook, 1, &[]).await.err();
-        let refusal = refusal.with_context(|| format!("the playbook {playbook} has succeeded"))?;
-        ensure!(refusal.to_string().contains("A switchover or rollback of ledger"), "{refusal}");
-        ensure!(on_every_host(hosts, installed)? == before, "the playbook {playbook} has changed a host");
-    }
-    on_every_host(hosts, &format!("rm {hold}"))?;
+    let refusal = inventory.play(hosts, playbook, revision, &[]).await.err();
+    let refusal = refusal.with_context(|| format!("the playbook {playbook} has succeeded"))?;
+    ensure!(refusal.to_string().contains("rollback or finish of ledger"), "{refusal}");
+    ensure!(on_every_host(hosts, installed)? == before, "the playbook {playbook} has changed a host");
+    Ok(())
+}
+
+async fn until_switched(operator: &Operator<'_>) -> Result<()> {
     eventually("the end of the switchover", STAGE_TIMEOUT, async || {
         let traffic = &operator.operation()?["traffic"];
         Ok((traffic["writer"] == "new" && traffic["switchover"].is_null()).then_some(()))
     })
     .await
+}
+
+async fn commit_more(load: &Ledger) -> Result<()> {
+    let before = load.acknowledged();
+    eventually("more commits", STAGE_TIMEOUT, async || Ok((load.acknowledged() > before + 50).then_some(())))
+        .await
+}
+
+async fn verify(hosts: &Hosts, record: &Record) -> Result<()> {
+    ledger::verify(record, |_| login(hosts, "h2", 5432)).await?.require("the new primary")?;
+    println!("{} commits, each exactly once", record.acknowledged());
+    Ok(())
+}
+
+/// A unit that keeps running when it is to be stopped, until the test allows that.
+struct DelayedStop<'h> {
+    hosts: &'h Hosts,
+    host: &'static str,
+}
+
+impl<'h> DelayedStop<'h> {
+    const REQUESTED: &'static str = "/run/stop-requested";
+    const ALLOWED: &'static str = "/run/stop-allowed";
+
+    fn of(hosts: &'h Hosts, host: &'static str, unit: &str) -> Result<DelayedStop<'h>> {
+        let wait = format!("touch {}; until [ -e {} ]; do sleep 0.1; done", Self::REQUESTED, Self::ALLOWED);
+        let settings = format!("TimeoutStopSec=infinity\nExecStop=+/bin/sh -c '{wait}'");
+        hosts.machine(host).ssh(&add_to_unit(unit, "delay", &settings))?;
+        hosts.machine(host).ssh("systemctl daemon-reload")?;
+        Ok(DelayedStop { hosts, host })
+    }
+
+    async fn until_requested(&self) -> Result<()> {
+        until_exists(self.hosts, self.host, Self::REQUESTED).await
+    }
+
+    fn allow(&self) -> Result<()> {
+        self.hosts.machine(self.host).ssh(&format!("touch {}", Self::ALLOWED)).map(drop)
+    }
+}
+
+/// The shell command that adds settings to a service.
+fn add_to_unit(unit: &str, name: &str, settings: &str) -> String {
+    format!(
+        "install -D /dev/stdin /etc/systemd/system/{unit}.service.d/{name}.conf <<EOF\n[Service]\n{settings}\nEOF"
+    )
+}
+
+async fn until_exists(hosts: &Hosts, host: &str, path: &str) -> Result<()> {
+    let exists = async || Ok(hosts.machine(host).ssh(&format!("test -e {path}")).ok().map(drop));
+    eventually(&format!("{path} on {host}"), STAGE_TIMEOUT, exists).await
 }
 
 fn on_every_host(hosts: &Hosts, line: &str) -> Result<Vec<String>> {
