@@ -9,6 +9,8 @@
 //! - the release's command line works throughout;
 //! - every transaction exists exactly once on every server.
 
+mod mixed;
+
 use std::path::Path;
 use std::time::Duration;
 
