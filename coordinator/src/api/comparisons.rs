@@ -62,6 +62,10 @@ impl Api {
             compared = self.compare_definitions(operation, topology).await;
             compared.iter_mut().for_each(|now| now.differences.retain(|one| known.contains(&one.object)));
         }
+        // The status reports that itself, and only until the agent is updated.
+        if compared.as_ref().is_err_and(|error| error.is(Code::AgentTooOld)) {
+            return compared;
+        }
         let plan = &operation.plan;
         let blockers = evaluate_schemas(compared.clone(), &plan.cluster, plan.records_schema(), &[]);
         self.schemas.put(&schema_key(operation), blockers);

@@ -52,6 +52,7 @@ impl Api {
             require_native_replication(found, Code::LocalWrites, "--carry")?;
         }
         if !carry && has_stopped_with(found, Code::LocalWrites) && state.requests.get(&request_id).is_none() {
+            self.agents.require_one_release(found).await.map_err(precondition)?;
             self.require_consent(peer, found, ("retry", &accept), self.local_writes(found).await).await?;
         }
         if carry && found.status == Lifecycle::Ready {

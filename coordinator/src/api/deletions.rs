@@ -45,6 +45,7 @@ impl Api {
             Some(Requested::Cancel(_)) | None => Command::Cancel { operation },
         };
         let after = found.preview(&command).map_err(|rejection| precondition(rejection.diagnostic()))?;
+        self.agents.require_one_release(found).await.map_err(precondition)?;
         let losses = Box::pin(self.losses(found, &after)).await;
         Ok(ListDeletionsReply { operation: after.id.clone(), deletions: deletions::list(&after), losses })
     }
@@ -63,6 +64,10 @@ impl Api {
         let extent = deletions::extent(found, &after);
         if extent == Extent::Nothing {
             return Ok(());
+        }
+        // What an update would reveal is no loss to consent to. Only a host that is given up cannot wait for one.
+        if !matches!(command, Command::Abandon { .. }) {
+            self.agents.require_one_release(found).await.map_err(precondition)?;
         }
         let losses = Box::pin(self.losses(found, &after)).await;
         let saved = match extent {

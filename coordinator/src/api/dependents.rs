@@ -187,7 +187,7 @@ impl Api {
         let calls = async {
             loop {
                 match call().await {
-                    Err(_) if wait => sleep(RETRY_DELAY).await,
+                    Err(_) if wait && self.agents.mismatch(&at.host).is_none() => sleep(RETRY_DELAY).await,
                     reply => return reply,
                 }
             }

@@ -58,6 +58,10 @@ pub(super) struct Inputs<'s> {
 /// Returns the operation's status first, then the findings about each kind of object that it has created, then
 /// the preconditions that still matter.
 pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Finding> {
+    // The other checks would take the servers behind those agents for lost.
+    if !inputs.facts.mismatches.is_empty() {
+        return run_some(inputs.cluster, inputs.facts, inputs.owners, &["agents"]);
+    }
     let names = if operation.traffic.writer == Side::Old { &BEFORE_SWITCHOVER[..] } else { &ALWAYS };
     // Members that have left have no Patroni any more.
     let names =

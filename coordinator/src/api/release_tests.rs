@@ -3,9 +3,11 @@
 use pgleap_common::tls::Role;
 use pgleap_proto::Code;
 use pgleap_proto::agent::Verb;
+use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::states::OperationState;
 use pgleap_proto::traffic::Side;
+use tonic::transport::Channel;
 
 use super::acceptable;
 use super::tests::{diagnostic, events_until, start};
@@ -17,6 +19,70 @@ use crate::testing::fixture::{Fixture, held_up};
 fn mismatching(status: &OperationStatus) -> Vec<&str> {
     let problems = status.problems.iter().filter(|problem| problem.code.parse() == Ok(Code::AgentTooOld));
     problems.map(|problem| problem.subject.as_str()).collect()
+}
+
+/// The check, subject and code of each error.
+async fn problems_of_check(client: &mut FleetClient<Channel>) -> Vec<[String; 3]> {
+    let request = CheckRequest { cluster: "ledger".into(), quick: true };
+    let mut events = client.check(request).await.unwrap().into_inner();
+    let mut found = Vec::new();
+    while let Some(event) = events.message().await.unwrap() {
+        if let Some(check_event::Kind::Finding(finding)) = event.kind
+            && finding.severity() == finding::Severity::Error
+        {
+            found.push([finding.check, finding.subject, finding.code]);
+        }
+    }
+    // It lists the checks that lack facts.
+    found.retain(|[check, ..]| check != "not-checked");
+    found
+}
+
+fn mismatch_of(host: &str) -> [String; 3] {
+    ["agents".to_owned(), format!("host {host}"), Code::AgentTooOld.to_string()]
+}
+
+#[tokio::test]
+async fn no_command_takes_an_agent_of_another_release_for_a_lost_server() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[0].run_other_release();
+    until(&mut client, |status| mismatching(status) == ["db1"]).await;
+
+    let name = || "ledger".to_owned();
+    let accept = vec!["loss:uninspected:ledger-old-1".to_owned()];
+    let cancel = CancelRequest { name: name(), request_id: "c-1".into(), accept };
+    let finish = FinishRequest { name: name(), request_id: "f-1".into(), stay_on: 15, ..Default::default() };
+    let dry_run =
+        ListDeletionsRequest { command: Some(list_deletions_request::Command::Cancel(cancel.clone())) };
+    let resync = ResyncRequest { name: name(), tables: vec!["t".into()], ..Default::default() };
+    for (command, refused) in [
+        ("cancel --dry-run", client.list_deletions(dry_run).await.err()),
+        ("cancel", client.cancel(cancel).await.err()),
+        ("finish", client.finish(finish).await.err()),
+        ("validate", client.validate(ValidateRequest { name: name(), ..Default::default() }).await.err()),
+        ("resync", client.resync(resync).await.err()),
+    ] {
+        let error = refused.as_ref().map(diagnostic);
+        assert!(error.as_ref().is_some_and(|error| error.is(Code::AgentTooOld)), "{command}: {error:?}");
+    }
+    assert_eq!(problems_of_check(&mut client).await, [mismatch_of("db1")]);
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn comparison_that_an_update_has_prevented_leaves_no_blocker() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[0].run_other_release();
+    until(&mut client, |status| mismatching(status) == ["db1"]).await;
+    let refused = client.diff(DiffRequest { name: "ledger".into() }).await.unwrap_err();
+    assert!(diagnostic(&refused).is(Code::AgentTooOld), "{refused:?}");
+
+    fixture.agents[0].update();
+    let status = until(&mut client, |status| mismatching(status).is_empty()).await.operations.remove(0);
+    assert_eq!(status.schema_comparison_age_seconds, None, "{:#?}", status.blockers);
+    serving.stop().await;
 }
 
 #[tokio::test]
@@ -99,18 +165,7 @@ async fn check_and_start_report_an_agent_of_another_release() {
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
 
-    let mut events =
-        client.check(CheckRequest { cluster: "ledger".into(), quick: true }).await.unwrap().into_inner();
-    let mut found = Vec::new();
-    while let Some(event) = events.message().await.unwrap() {
-        if let Some(check_event::Kind::Finding(finding)) = event.kind
-            && finding.check == "agents"
-        {
-            found.push((finding.severity(), finding.subject, finding.code));
-        }
-    }
-    assert_eq!(found, [(finding::Severity::Error, "host db4".to_owned(), Code::AgentTooOld.to_string())]);
-
+    assert_eq!(problems_of_check(&mut client).await, [mismatch_of("db4")]);
     let error = diagnostic(&client.start(start("s-1")).await.unwrap_err());
     assert!(error.is(Code::AgentTooOld) && error.message.contains("db4"), "{error:?}");
     serving.stop().await;

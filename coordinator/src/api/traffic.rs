@@ -203,6 +203,7 @@ impl Api {
             let found = find(&state, name)?;
             stays_on(found, *stay_on).map_err(precondition)?;
             if may_finish(found) {
+                self.agents.require_one_release(found).await.map_err(precondition)?;
                 self.check_dependents(found, accept, request.take_port).await.map_err(precondition)?;
                 if accept.iter().any(|value| value == DEPENDENTS) {
                     let detail = format!("finish --accept {DEPENDENTS}");

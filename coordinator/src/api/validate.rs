@@ -46,6 +46,7 @@ impl Api {
         }
         let topology =
             comparable(operation, |kind| matches!(kind, Kind::Validate(_))).map_err(precondition)?;
+        self.agents.require_one_release(operation).await.map_err(precondition)?;
         let writer = operation.traffic.writer;
         let params =
             Validate { standbys: topology.standbys(writer), ..rows(operation, &topology, writer, &request) };
@@ -81,6 +82,7 @@ impl Api {
             return Err(invalid(Diagnostic::new(Code::ResyncFailed, message)));
         }
         super::deletions::validate_accept(&accept, &[])?;
+        self.agents.require_one_release(operation).await.map_err(precondition)?;
         let mut losses = self.local_writes(operation).await;
         losses.retain(|one| {
             database.is_empty()

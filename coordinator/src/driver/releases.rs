@@ -31,6 +31,11 @@ impl Agents {
         hosts.filter_map(|host| Some((host.to_owned(), self.mismatch(host)?))).collect()
     }
 
+    /// Fails with the error of the first such host.
+    pub(crate) async fn require_one_release(&self, operation: &Operation) -> Result<(), Diagnostic> {
+        self.find_mismatches(operation).await.into_values().next().map_or(Ok(()), Err)
+    }
+
     /// As [`Agents::known_mismatches`], after trying to connect to the hosts that have no connection.
     pub(crate) async fn find_mismatches(&self, operation: &Operation) -> BTreeMap<String, Diagnostic> {
         let _ = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.connect_all(operation))).await;

@@ -134,7 +134,7 @@ impl StepTask {
     async fn wait_for_one_release(&self) {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         while let Some(operation) = self.context.known()
-            && let Some((_, error)) = self.context.agents.find_mismatches(&operation).await.pop_first()
+            && let Err(error) = self.context.agents.require_one_release(&operation).await
         {
             self.context.live.waits(&self.context.operation, &self.step.id, |_| error);
             backoff.wait().await;

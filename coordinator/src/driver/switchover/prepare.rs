@@ -80,10 +80,7 @@ impl Attempt<'_> {
 
     async fn connect_all(&self) -> Result<Participants, Failure> {
         // Also those that get no call must follow the switchover.
-        if let Some((_, error)) = self.task.context.agents.find_mismatches(&self.operation).await.pop_first()
-        {
-            return Err(Failure::permanent(error));
-        }
+        self.task.context.agents.require_one_release(&self.operation).await.map_err(Failure::permanent)?;
         let (from, to) = (self.switchover.to.other(), self.switchover.to);
         let source = self.connect(self.topology.leader(from), format!("the {from} primary"));
         let target = self.connect(self.topology.leader(to), format!("the {to} primary"));
