@@ -75,7 +75,7 @@ impl Storage {
                 // The values of other storage may be below the baseline of this one.
                 let is_alike =
                     model.storage_type() == Some("gp3") && model.allocated_storage() >= Some(GP3_THRESHOLD);
-                let model = Some(model).filter(|_| is_alike);
+                let model = is_alike.then_some(model);
                 (
                     iops.or(model.and_then(DbInstance::iops)),
                     throughput.or(model.and_then(DbInstance::storage_throughput)),
