@@ -17,10 +17,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps [`Agents::known_mismatches`] current, also for hosts that no other task calls. Runs until the driver aborts it.
 pub(super) async fn watch(context: TaskContext) {
-    while let Some(operation) = context.known() {
-        context.agents.connect_all(&operation).await;
-        drop(operation);
+    loop {
+        // Also before the first poll, so that a new Raft leader first connects to the agents that have work to do.
         tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(operation) = context.known() else { return };
+        context.agents.connect_all(&operation).await;
     }
 }
 
