@@ -65,7 +65,7 @@ impl Api {
         if extent == Extent::Nothing {
             return Ok(());
         }
-        // What an update would reveal is no loss to consent to. Only a host that is given up cannot wait for one.
+        // A node whose agent only needs an update is not lost. `abandon` stays possible, for a host that cannot get one.
         if !matches!(command, Command::Abandon { .. }) {
             self.agents.require_one_release(found).await.map_err(precondition)?;
         }

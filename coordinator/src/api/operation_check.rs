@@ -58,15 +58,11 @@ pub(super) struct Inputs<'s> {
 /// Returns the operation's status first, then the findings about each kind of object that it has created, then
 /// the preconditions that still matter.
 pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Finding> {
-    // The other checks would take the servers behind those agents for lost.
-    if !inputs.facts.mismatches.is_empty() {
-        return run_some(inputs.cluster, inputs.facts, inputs.owners, &["agents"]);
-    }
     let names = if operation.traffic.writer == Side::Old { &BEFORE_SWITCHOVER[..] } else { &ALWAYS };
     // Members that have left have no Patroni any more.
     let names =
         &Vec::from_iter(names.iter().copied().filter(|name| *name != "patroni" || !operation.plan.borrows()));
-    let health = Health { operation, servers: servers(inputs), traffic: inputs.traffic };
+    let health = Health { operation, servers: servers(inputs), facts: inputs.facts, traffic: inputs.traffic };
     let mut findings = vec![operation_finding(operation)];
     for (check, issues) in [
         (NODES, health.nodes()),
@@ -150,6 +146,7 @@ impl Issue {
 struct Health<'h> {
     operation: &'h Operation,
     servers: BTreeMap<&'h str, &'h ServerFacts>,
+    facts: &'h Facts,
     traffic: &'h TrafficNow,
 }
 
@@ -187,6 +184,10 @@ impl Health<'_> {
             else {
                 continue;
             };
+            // Its server may be running. The check `agents` reports the host.
+            if self.facts.mismatches.contains_key(&node.host) {
+                continue;
+            }
             let hint = "Start the server. If its agent is down, start the agent first.";
             let issue = Issue::error(node, "the server is unreachable".to_owned(), Some(hint.to_owned()));
             if issues.iter().all(|known: &Issue| known.subject != issue.subject) {

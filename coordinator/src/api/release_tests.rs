@@ -21,21 +21,23 @@ fn mismatching(status: &OperationStatus) -> Vec<&str> {
     problems.map(|problem| problem.subject.as_str()).collect()
 }
 
-/// The check, subject and code of each error.
-async fn problems_of_check(client: &mut FleetClient<Channel>) -> Vec<[String; 3]> {
+async fn check(client: &mut FleetClient<Channel>) -> Vec<Finding> {
     let request = CheckRequest { cluster: "ledger".into(), quick: true };
     let mut events = client.check(request).await.unwrap().into_inner();
     let mut found = Vec::new();
     while let Some(event) = events.message().await.unwrap() {
-        if let Some(check_event::Kind::Finding(finding)) = event.kind
-            && finding.severity() == finding::Severity::Error
-        {
-            found.push([finding.check, finding.subject, finding.code]);
+        if let Some(check_event::Kind::Finding(finding)) = event.kind {
+            found.push(finding);
         }
     }
-    // It lists the checks that lack facts.
-    found.retain(|[check, ..]| check != "not-checked");
     found
+}
+
+/// The check, subject and code of each error about a host or its nodes.
+fn errors_about(host: &str, findings: Vec<Finding>) -> Vec<[String; 3]> {
+    let errors = findings.into_iter().filter(|one| one.severity() == finding::Severity::Error);
+    let own = errors.filter(|one| one.subject.ends_with(host));
+    own.map(|one| [one.check, one.subject, one.code]).collect()
 }
 
 fn mismatch_of(host: &str) -> [String; 3] {
@@ -66,7 +68,9 @@ async fn no_command_takes_an_agent_of_another_release_for_a_lost_server() {
         let error = refused.as_ref().map(diagnostic);
         assert!(error.as_ref().is_some_and(|error| error.is(Code::AgentTooOld)), "{command}: {error:?}");
     }
-    assert_eq!(problems_of_check(&mut client).await, [mismatch_of("db1")]);
+    let findings = check(&mut client).await;
+    assert!(findings.iter().any(|one| one.check == "operation"), "the rest is hidden: {findings:#?}");
+    assert_eq!(errors_about("db1", findings), [mismatch_of("db1")]);
     serving.stop().await;
 }
 
@@ -165,7 +169,7 @@ async fn check_and_start_report_an_agent_of_another_release() {
     let mut client = fixture.client(&serving, Role::Operator).await;
     client.apply_fleet(fixture.apply()).await.unwrap();
 
-    assert_eq!(problems_of_check(&mut client).await, [mismatch_of("db4")]);
+    assert_eq!(errors_about("db4", check(&mut client).await), [mismatch_of("db4")]);
     let error = diagnostic(&client.start(start("s-1")).await.unwrap_err());
     assert!(error.is(Code::AgentTooOld) && error.message.contains("db4"), "{error:?}");
     serving.stop().await;
