@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::comparisons::DIFFERING_ROWS;
 use super::inspection::Inspection;
 use super::{Api, configuration, consents, follower_status, unreplicated};
-use crate::driver::wait_until_applied;
+use crate::driver::{Mismatches, wait_until_applied};
 
 /// The number of objects that a blocker names.
 pub(super) const MAX_ITEMS: usize = 10;
@@ -34,7 +34,7 @@ const NOT_INSPECTED: &str = "inspection of unreplicated data, clients, pooler lo
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Source<'a> {
     /// From the driver's monitor, and from the latest inspection if there is one. No agent is called.
-    Cached(Option<&'a Inspection>),
+    Cached(Option<&'a Inspection>, &'a Mismatches),
     /// From the agents. Checks that these values of `--accept` override are skipped.
     Agents(&'a [String]),
 }
@@ -42,7 +42,7 @@ pub(super) enum Source<'a> {
 impl Source<'_> {
     /// The checks that do not run with this source.
     pub(super) fn deferred_checks(self) -> Vec<String> {
-        let Source::Cached(inspection) = self else { return Vec::new() };
+        let Source::Cached(inspection, _) = self else { return Vec::new() };
         DEFERRED.into_iter().chain(inspection.is_none().then_some(NOT_INSPECTED)).map(str::to_owned).collect()
     }
 }
@@ -68,7 +68,7 @@ impl Api {
         source: Source<'_>,
     ) -> Vec<Blocker> {
         let mismatches = match source {
-            Source::Cached(_) => self.agents.known_mismatches(operation),
+            Source::Cached(_, mismatches) => mismatches.clone(),
             Source::Agents(_) => self.agents.find_mismatches(operation).await,
         };
         if !mismatches.is_empty() {
@@ -78,7 +78,7 @@ impl Api {
             return vec![blocker(suspension, None, Vec::new())];
         }
         let (results, accepted) = match source {
-            Source::Cached(inspection) => (self.cached_results(operation, topology, inspection), &[][..]),
+            Source::Cached(inspection, _) => (self.cached_results(operation, topology, inspection), &[][..]),
             Source::Agents(accepted) => (self.run_checks(operation, topology, accepted).await, accepted),
         };
         results

@@ -1,19 +1,15 @@
 //! Adds to the status the hosts whose agents are of another release.
 
-use std::collections::BTreeMap;
-
 use pgleap_core::state::{Operation, Status};
 use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
-use pgleap_proto::{Code, Diagnostic, Next};
+use pgleap_proto::{Code, Next};
+
+use crate::driver::Mismatches;
 
 /// Adds a problem for each host, in every state of an active operation; the playbook `upgrade` reads their code. They
 /// replace the problems about unknown facts, which they explain.
-pub(super) fn add(
-    status: &mut OperationStatus,
-    operation: &Operation,
-    mismatches: BTreeMap<String, Diagnostic>,
-) {
+pub(super) fn add(status: &mut OperationStatus, operation: &Operation, mismatches: Mismatches) {
     let Some(first) = mismatches.values().next().filter(|_| operation.is_active()) else { return };
     status.problems.retain(|problem| problem.code.parse() != Ok(Code::StateUnknown));
     if operation.status == Status::Ready {

@@ -24,7 +24,7 @@ use super::{
     Api, client_path, failover_status, fleet_status, follower_status, forecast, next, traffic_status,
     wal_status,
 };
-use crate::driver::{LiveStatus, TrafficNow};
+use crate::driver::{LiveStatus, Mismatches, TrafficNow};
 use crate::raft::View;
 use pgleap_core::codes::{Occasion, shown, specific};
 use pgleap_core::plan::PlannedStep;
@@ -87,11 +87,17 @@ impl Api {
             name if view.state.rollouts.contains_key(name) => of_rollout(&view.state, name),
             name => vec![find(&view.state, name)?],
         };
+        // Read once, so that the blockers and the problems of a reply agree.
+        let mismatches = Vec::from_iter(selected.iter().map(|one| self.agents.known_mismatches(one)));
         let details = match extent {
             Extent::Brief | Extent::Known => vec![Default::default(); selected.len()],
             Extent::Whole => {
-                let details = selected.iter().map(|operation| {
-                    join3(self.lag(operation), self.readiness(operation), self.apply_rates(operation))
+                let details = selected.iter().zip(&mismatches).map(|(operation, mismatches)| {
+                    join3(
+                        self.lag(operation),
+                        self.readiness(operation, mismatches),
+                        self.apply_rates(operation),
+                    )
                 });
                 join_all(details).await
             }
@@ -99,7 +105,9 @@ impl Api {
         let now = Timestamp::now();
         let live = |operation: &str, step: &str| self.live.status(operation, step);
         let admission = Admission::of(&view.state, now);
-        let operations = selected.iter().zip(details).map(|(operation, (lag, readiness, apply_rates))| {
+        let facts = details.into_iter().zip(mismatches);
+        let operations = selected.iter().zip(facts).map(|(operation, (details, mismatches))| {
+            let (lag, readiness, apply_rates) = details;
             let Readiness {
                 blockers,
                 deferred_checks,
@@ -137,7 +145,7 @@ impl Api {
             status.databases = super::databases::present(operation);
             failover_status::add(&mut status, operation, &traffic);
             let is_pending = unknown_status::add(&mut status, operation, &traffic, times);
-            super::release_status::add(&mut status, operation, self.agents.known_mismatches(operation));
+            super::release_status::add(&mut status, operation, mismatches);
             client_path::add(&mut status, client_path);
             client_path::add_outage(&mut status, operation, &traffic);
             super::task_status::add(&mut status, operation, &traffic);
@@ -178,16 +186,16 @@ impl Api {
     }
 
     /// Empty unless the operation is ready for switchover.
-    async fn readiness(&self, operation: &Operation) -> Readiness {
+    async fn readiness(&self, operation: &Operation, mismatches: &Mismatches) -> Readiness {
         let topology = operation.plan.traffic_topology().filter(|_| operation.status == Lifecycle::Ready);
         let Some(topology) = topology else { return Readiness::default() };
         // An inspection would only report the consequences.
-        if !self.agents.known_mismatches(operation).is_empty() {
-            let blockers = self.blockers(operation, &topology, Source::Cached(None)).await;
+        if !mismatches.is_empty() {
+            let blockers = self.blockers(operation, &topology, Source::Cached(None, mismatches)).await;
             return Readiness { blockers, ..Readiness::default() };
         }
         let inspection = self.cached_inspection(operation, &topology).await;
-        let source = Source::Cached(inspection.as_ref());
+        let source = Source::Cached(inspection.as_ref(), mismatches);
         Readiness {
             blockers: self.blockers(operation, &topology, source).await,
             deferred_checks: source.deferred_checks(),

@@ -69,6 +69,7 @@ pub use failover_check::{FailoverVerdict, observe_all_nodes};
 pub use freshness::{Fact, Freshness, MAX_FACT_AGE, Unknown};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
 pub(crate) use offers::offer_standbys;
+pub(crate) use releases::Mismatches;
 pub(crate) use switchover::{DryRun, dry_run};
 pub(crate) use task::propose;
 pub(crate) use wal_watch::guarded_nodes;

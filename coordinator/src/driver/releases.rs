@@ -15,6 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a host that does not respond may delay a step or a switchover. The last poll counts for it then.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The error of each such host, by its name.
+pub(crate) type Mismatches = BTreeMap<String, Diagnostic>;
+
 /// Keeps [`Agents::known_mismatches`] current, also for hosts that no other task calls. Runs until the driver aborts it.
 pub(super) async fn watch(context: TaskContext) {
     loop {
@@ -26,8 +29,8 @@ pub(super) async fn watch(context: TaskContext) {
 }
 
 impl Agents {
-    /// The error of each such host, by its name, as of the last attempts to connect.
-    pub(crate) fn known_mismatches(&self, operation: &Operation) -> BTreeMap<String, Diagnostic> {
+    /// As of the last attempts to connect.
+    pub(crate) fn known_mismatches(&self, operation: &Operation) -> Mismatches {
         let hosts = agents_of(operation).into_iter().map(|(host, _)| host);
         hosts.filter_map(|host| Some((host.to_owned(), self.mismatch(host)?))).collect()
     }
@@ -38,7 +41,7 @@ impl Agents {
     }
 
     /// As [`Agents::known_mismatches`], after trying to connect to the hosts that have no connection.
-    pub(crate) async fn find_mismatches(&self, operation: &Operation) -> BTreeMap<String, Diagnostic> {
+    pub(crate) async fn find_mismatches(&self, operation: &Operation) -> Mismatches {
         let _ = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.connect_all(operation))).await;
         self.known_mismatches(operation)
     }
