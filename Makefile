@@ -189,7 +189,7 @@ swarm: SEEDS ?= 5
 swarm: FIRST ?= $$(date +%s)
 swarm: setup setup-versions setup-managed build-tests
 	first=$(FIRST); for seed in $$(seq $$first $$((first + $(SEEDS) - 1))); do \
-		echo "seed $$seed"; PGLEAP_SWARM_SEED=$$seed tests/nextest.sh ci swarm::one_seed || exit; \
+		echo "seed $$seed"; PGLEAP_SWARM_SEED=$$seed tests/nextest.sh switchovers swarm::one_seed || exit; \
 	done
 
 bench: setup setup-addresses

@@ -203,7 +203,7 @@ fn seeds() {
     check_seeds(number("FIRST", 1), number("SEEDS", DEFAULT_SEEDS));
 }
 
-/// Runs in the group `ci`. Each test has few seeds, so that it stays far below its time limit.
+/// Runs in the group `faults`. Each test has few seeds, so that it stays far below its time limit.
 mod further {
     use super::*;
 
