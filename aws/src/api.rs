@@ -7,13 +7,9 @@ use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_config::{BehaviorVersion, Region};
 use aws_sdk_rds::Client;
-use aws_sdk_rds::config::{ProvideCredentials, SharedHttpClient};
+use aws_sdk_rds::config::ProvideCredentials;
 use aws_sdk_rds::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_rds::types::{DbCluster, DbInstance, DbSnapshot, Event, Parameter, SourceType};
-use aws_smithy_http_client::proxy::ProxyConfig;
-use aws_smithy_http_client::tls::Provider;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
-use aws_smithy_http_client::{Builder, Connector};
 use pgleap_proto::snapshot::instances::Service;
 use pgleap_proto::{Code, Diagnostic};
 
@@ -50,7 +46,6 @@ impl Api {
             .with_initial_backoff(Duration::from_millis(200))
             .with_max_backoff(Duration::from_secs(3));
         let mut loader = aws_config::defaults(BehaviorVersion::latest())
-            .http_client(http_client())
             .timeout_config(timeouts.build())
             .retry_config(retries);
         if !region.is_empty() {
@@ -220,16 +215,6 @@ impl Api {
             self.rds.download_db_log_file_portion().db_instance_identifier(instance).log_file_name(name);
         Ok(call.marker("0").number_of_lines(LOG_LINES).send().await?.log_file_data)
     }
-}
-
-/// The SDK's default client needs another provider of cryptography.
-fn http_client() -> SharedHttpClient {
-    Builder::new().build_with_connector_fn(|settings, components| {
-        let mut builder = Connector::builder().proxy_config(ProxyConfig::from_env());
-        builder.set_connector_settings(settings.cloned());
-        builder.set_sleep_impl(components.and_then(|components| components.sleep_impl()));
-        builder.tls_provider(Provider::Rustls(CryptoMode::Ring)).build()
-    })
 }
 
 /// A list call for one name fails if there is no such resource.

@@ -28,12 +28,8 @@ pub use pem_file::{Certificate, certificates};
 pub use server::{Connection, Incoming};
 
 /// The cryptography of every TLS connection.
-#[expect(
-    deprecated,
-    reason = "it has no post-quantum key exchange, but the alternative adds a large C library to each build"
-)]
 pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Scheme of the URI that contains role and name. The URI is one of the certificate's subject alternative

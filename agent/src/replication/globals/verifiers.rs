@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::sync::{Mutex, PoisonError};
 
+use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use pgleap_postgres::remote::{self, role_passwords};
 use pgleap_proto::node::Node;
 use pgleap_system::error::Result;
-use ring::{digest, hmac, pbkdf2};
 
 /// PostgreSQL's default.
 const ITERATIONS: NonZeroU32 = NonZeroU32::MIN.saturating_add(4095);
