@@ -1,10 +1,12 @@
-//! Reloading of certificate files.
+//! What an identity accepts as its files, and negotiates with them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
+use rustls::NamedGroup;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::identity::reload;
 use super::*;
@@ -27,7 +29,7 @@ impl Directory {
     }
 
     fn issue(&self, holder: &str, year: i32) {
-        let mut parameters = CertificateParams::new(Vec::new()).unwrap();
+        let mut parameters = CertificateParams::new(["localhost".to_owned()]).unwrap();
         parameters.subject_alt_names.push(SanType::URI(format!("pgleap://{holder}").try_into().unwrap()));
         parameters.not_after = date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
@@ -96,4 +98,17 @@ fn two_cas_are_trusted_when_the_file_holds_two() {
     let torn = [one.ca.pem(), other.ca.pem()[..200].to_owned()].concat();
     fs::write(one.path("ca.crt"), torn).unwrap();
     assert!(one.load().is_err());
+}
+
+#[tokio::test]
+async fn key_exchange_is_post_quantum() {
+    let directory = Directory::new();
+    directory.issue("agent/db1", 2090);
+    let loaded = directory.load().unwrap().current();
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let client = TlsConnector::from(loaded.client.clone()).connect("localhost".try_into().unwrap(), near);
+    let (client, _server) =
+        tokio::try_join!(client, TlsAcceptor::from(loaded.server.clone()).accept(far)).unwrap();
+    let group = client.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
 }

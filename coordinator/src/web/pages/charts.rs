@@ -1,7 +1,7 @@
 //! The history of an operation as SVG charts on one time axis. A gap stays a gap, and is never drawn as zero.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_core::plan::Side;
 use pgleap_core::state::traffic::LastSwitchover;
 use pgleap_proto::traffic::pooler::Kind;
@@ -91,7 +91,7 @@ struct Axis<'a> {
 }
 
 /// Without a `range`, it shows everything, and has no links.
-pub(super) fn charts(cluster: &Cluster, range: Option<&str>) -> Markup {
+pub(super) fn charts(cluster: &Cluster, range: Option<&str>) -> Html {
     let chosen = RANGES.into_iter().find(|(name, _)| Some(*name) == range).map(|(_, seconds)| seconds);
     let Some(axis) = Axis::of(cluster, chosen) else { return html! {} };
     html! {
@@ -138,7 +138,7 @@ impl Axis<'_> {
         ((at - self.from) * 1000 / (self.to - self.from)).clamp(0, 1000) as f64 / 10.0
     }
 
-    fn figure(&self, chart: &Chart) -> Markup {
+    fn figure(&self, chart: &Chart) -> Html {
         let (points, first) = (merged(self.samples, self.step), chart.lines[0].0);
         let limit = self
             .cluster
@@ -206,11 +206,11 @@ impl Axis<'_> {
         }
     }
 
-    fn vertical(&self, class: &str, at: i64) -> Markup {
+    fn vertical(&self, class: &str, at: i64) -> Html {
         html! { line class=(class) x1={ (self.x(at)) "%" } x2={ (self.x(at)) "%" } y2="100%" {} }
     }
 
-    fn marker_labels(&self) -> Markup {
+    fn marker_labels(&self) -> Html {
         let rows = label_rows(self.markers.iter().map(|one| self.x(one.at.as_second())));
         let height = rows.iter().max().map_or(0, |row| row + 1);
         html! {

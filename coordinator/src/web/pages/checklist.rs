@@ -1,6 +1,6 @@
 //! What to know before writes move: the checks, every blocker and consent, the pause, and the effect on clients.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::units::{bytes, count};
 use pgleap_core::codes::with_code;
 use pgleap_core::format::seconds;
@@ -24,7 +24,7 @@ enum Mark {
     Blocker,
 }
 
-fn item(mark: Mark, content: Markup) -> Markup {
+fn item(mark: Mark, content: Html) -> Html {
     let (words, tone) = match mark {
         Mark::Passed => ("✓ OK", "good"),
         Mark::Open => ("? Unknown", "idle"),
@@ -40,7 +40,7 @@ pub(super) fn checklist(
     status: &OperationStatus,
     dry_run: Option<&TrySwitchoverReply>,
     form: Option<&Form>,
-) -> Markup {
+) -> Html {
     let blockers = dry_run.map_or(&status.blockers, |dry_run| &dry_run.blockers);
     html! {
         ul class="rows checklist" {
@@ -50,11 +50,11 @@ pub(super) fn checklist(
     }
 }
 
-pub(super) fn consent(name: &str, form: &Form) -> Markup {
+pub(super) fn consent(name: &str, form: &Form) -> Html {
     html! { p { label { input type="checkbox" name="accept" value=(name) checked[form.all("accept").any(|one| one == name)]; " Accept " (name) } } }
 }
 
-fn blocker(blocker: &Blocker, form: Option<&Form>) -> Markup {
+fn blocker(blocker: &Blocker, form: Option<&Form>) -> Html {
     let error = blocker.diagnostic.clone().unwrap_or_default();
     let (title, details) = (
         linked(&with_code(&capitalized(&error.message), &error.code)),
@@ -149,7 +149,7 @@ pub(super) fn measured_pause(status: &OperationStatus) -> Option<f64> {
         .map(|one| one.pause_ms)
 }
 
-pub(super) fn clients(cluster: &Cluster, dry_run: Option<&TrySwitchoverReply>) -> Markup {
+pub(super) fn clients(cluster: &Cluster, dry_run: Option<&TrySwitchoverReply>) -> Html {
     let (Some(topology), Some(operation), status) = (&cluster.topology, &cluster.operation, &cluster.status)
     else {
         return html! {};

@@ -1,6 +1,6 @@
 //! Whether both clusters have the same rows and schemas.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::Role;
 use pgleap_common::units::count;
@@ -11,7 +11,7 @@ use super::{button, command, path, url};
 use crate::web::actions::Action;
 use crate::web::login::Visitor;
 
-pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
+pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Html {
     let comparisons = status.traffic.as_ref().map_or(&[][..], |traffic| &traffic.comparisons);
     let has_resync = !PgVersion(status.old_major).needs_pglogical();
     html! {
@@ -49,7 +49,7 @@ pub(super) fn data(visitor: &Visitor, status: &OperationStatus) -> Markup {
     }
 }
 
-pub(super) fn differences(reply: &DiffReply) -> Markup {
+pub(super) fn differences(reply: &DiffReply) -> Html {
     html! {
         @if !reply.unexplained.is_empty() { p { "Cannot determine which cluster was changed: " (reply.unexplained) "." } }
         @if reply.left_out > 0 { p class="bad" { (count(reply.left_out, "more object differs", "more objects differ")) "." } }

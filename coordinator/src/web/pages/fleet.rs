@@ -1,6 +1,6 @@
 //! All clusters and waves on one screen. What needs attention comes first.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::{OperationStatus, PageReply, RolloutStatus, StateCount, StatusReply};
 use pgleap_proto::states::{OperationState, WaveState};
@@ -52,7 +52,7 @@ pub(in crate::web) fn fleet(visitor: &Visitor, name: &str, status: StatusReply) 
     page(&title, Some(visitor), Refresh::Live, main)
 }
 
-fn tile(status: &OperationStatus) -> Markup {
+fn tile(status: &OperationStatus) -> Html {
     html! {
         li.attention[needs_attention(status)] {
             h2 { a href=(path(status)) { (status.cluster) } " " (badge(status)) }
@@ -73,7 +73,7 @@ fn tile(status: &OperationStatus) -> Markup {
     }
 }
 
-fn rollout(status: &RolloutStatus) -> Markup {
+fn rollout(status: &RolloutStatus) -> Html {
     html! {
         section {
             h2 { (status.rollout) ": " (status.state) }

@@ -1,6 +1,6 @@
 //! The stepper, from the first check to the finish. Every step links to its log.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_core::format;
 use pgleap_core::plan::Phase;
 use pgleap_proto::fleet::{OperationStatus, StepStatus};
@@ -10,7 +10,7 @@ use super::{lines, path, url};
 use crate::api::seconds_left;
 use crate::web::actions::has_moved;
 
-pub(super) fn journey(status: &OperationStatus) -> Markup {
+pub(super) fn journey(status: &OperationStatus) -> Html {
     // The finish undoes the steps that only both clusters needed, which is no setback.
     let is_ending = status.is(OperationState::Finishing) || status.is(OperationState::Finished);
     let is_done = |step: &StepStatus| step.is(StepState::Done) || is_ending && step.is(StepState::Undone);
@@ -80,7 +80,7 @@ fn log_url(status: &OperationStatus, step: &StepStatus) -> String {
     url(&format!("{}/log", path(status)), &[("step", &step.id)])
 }
 
-fn step(status: &OperationStatus, step: &StepStatus) -> Markup {
+fn step(status: &OperationStatus, step: &StepStatus) -> Html {
     html! {
         li {
             strong { (step.state) } " " a href=(log_url(status, step)) { (step.title) } " "

@@ -1,6 +1,6 @@
 //! The events of an operation, and the log of one step.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_core::plan::PlannedStep;
 use pgleap_core::state::Operation;
 use pgleap_core::state::events::Event;
@@ -41,7 +41,7 @@ pub(in crate::web) fn log(
     page(&title, Some(visitor), Refresh::Live, main)
 }
 
-pub(super) fn events<'a>(operation: &Operation, events: impl Iterator<Item = &'a Event>) -> Markup {
+pub(super) fn events<'a>(operation: &Operation, events: impl Iterator<Item = &'a Event>) -> Html {
     html! {
         h2 { "Events " span class="dim" { "UTC" } }
         ul class="rows" {

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use jiff::Timestamp;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::tls::{Peer, Role};
 use pgleap_core::plan::{Side, TrafficTopology};
@@ -70,7 +70,7 @@ enum Refresh {
     Never,
 }
 
-fn page(title: &str, visitor: Option<&Visitor>, refresh: Refresh, main: Markup) -> PageReply {
+fn page(title: &str, visitor: Option<&Visitor>, refresh: Refresh, main: Html) -> PageReply {
     let html = html! {
         (DOCTYPE)
         html lang="en" {
@@ -141,7 +141,7 @@ fn url(path: &str, query: &[(&str, &str)]) -> String {
 }
 
 /// For operators: the link to an action's confirmation. With `at_once`, it posts the action as a dry run instead.
-fn button(visitor: &Visitor, status: &OperationStatus, action: Action, at_once: bool) -> Markup {
+fn button(visitor: &Visitor, status: &OperationStatus, action: Action, at_once: bool) -> Html {
     let (target, label) =
         (format!("{}/{}", path(status), action.verb()), action.label_and_consequence(status).0);
     let is_primary = matches!(action, Action::Start | Action::Retry | Action::Proceed)
@@ -158,18 +158,18 @@ fn button(visitor: &Visitor, status: &OperationStatus, action: Action, at_once: 
     }
 }
 
-fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Markup {
+fn hidden_fields(visitor: &Visitor, status: &OperationStatus) -> Html {
     html! {
         input type="hidden" name="token" value=(visitor.form_token);
         input type="hidden" name="situation" value=(situation(status));
     }
 }
 
-fn lines(lines: &[String]) -> Markup {
+fn lines(lines: &[String]) -> Html {
     html! { @if !lines.is_empty() { pre { (linked(&lines.join("\n"))) } } }
 }
 
 /// A time in RFC 3339, to the second.
-fn time(at: &str) -> Markup {
+fn time(at: &str) -> Html {
     html! { time datetime=(at) { (at.get(5..19).unwrap_or(at).replace('T', " ")) } }
 }

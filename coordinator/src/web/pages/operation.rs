@@ -1,6 +1,6 @@
 //! The page of one cluster, in the order of a decision: the state and the actions, then the evidence.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_core::apply_health::resync;
 use pgleap_core::codes::with_code;
@@ -59,7 +59,7 @@ pub(in crate::web) fn operation(visitor: &Visitor, cluster: &Cluster, range: &st
     page(&format!("{}: {}", status.cluster, words(status)), Some(visitor), Refresh::Live, main)
 }
 
-fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
+fn decision(visitor: &Visitor, status: &OperationStatus) -> Html {
     let switchover = status.traffic.as_ref().and_then(|traffic| traffic.switchover.as_ref());
     let is_blocker = |message: &str| {
         status
@@ -118,7 +118,7 @@ fn decision(visitor: &Visitor, status: &OperationStatus) -> Markup {
 }
 
 /// pgleap composes every line of the evidence of local writes. Any other evidence may be a server's log.
-fn evidence(status: &OperationStatus) -> Markup {
+fn evidence(status: &OperationStatus) -> Html {
     if !status.diagnostic.as_ref().is_some_and(|error| error.is(Code::LocalWrites)) {
         return lines(&status.evidence);
     }
@@ -133,7 +133,7 @@ fn evidence(status: &OperationStatus) -> Markup {
 }
 
 /// The resynchronizations that hints recommend. Each command is composed here; the hint only selects it.
-fn repairs(status: &OperationStatus) -> Markup {
+fn repairs(status: &OperationStatus) -> Html {
     html! {
         @for problem in &status.problems {
             @let text = resync(&status.cluster, &problem.database, &problem.table);

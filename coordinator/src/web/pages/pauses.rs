@@ -1,6 +1,6 @@
 //! The pauses of an operation's switchovers as bars on one scale of time.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_proto::fleet::{LastSwitchover, OperationStatus, TrySwitchoverReply};
 use pgleap_proto::timing::part_name;
@@ -14,7 +14,7 @@ use pgleap_core::format;
 const PARTS: [&str; 7] = ["pause", "fence", "settle", "seal", "decide", "lead", "resume"];
 
 /// Draws the expected pause above the measured ones. Nothing, if there is neither.
-pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverReply>) -> Markup {
+pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverReply>) -> Html {
     bars(status, dry_run, linked)
 }
 
@@ -22,8 +22,8 @@ pub(super) fn pauses(status: &OperationStatus, dry_run: Option<&TrySwitchoverRep
 pub(super) fn bars(
     status: &OperationStatus,
     dry_run: Option<&TrySwitchoverReply>,
-    text: fn(&str) -> Markup,
-) -> Markup {
+    text: fn(&str) -> Html,
+) -> Html {
     let expected_ms = dry_run.and_then(|dry_run| dry_run.expected_ms);
     let all: Vec<&LastSwitchover> =
         status.traffic.iter().flat_map(|traffic| traffic.last.iter().chain(&traffic.earlier)).collect();

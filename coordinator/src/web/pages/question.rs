@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_core::codes::{Occasion, shown, with_code};
 use pgleap_proto::fleet::PageReply;
 use tonic::Status;
@@ -85,7 +85,7 @@ pub(in crate::web) fn question(
     page(&label, Some(visitor), Refresh::Never, main)
 }
 
-fn fields(action: Action, Cluster { status, operation, topology, .. }: &Cluster, form: &Form) -> Markup {
+fn fields(action: Action, Cluster { status, operation, topology, .. }: &Cluster, form: &Form) -> Html {
     html! {
         @match (action, operation) {
             (Action::Finish, _) => p { label { "To confirm, type " strong { (status.cluster) } " " input name="cluster" required autocomplete="off" autocapitalize="none"; } },

@@ -1,6 +1,6 @@
 //! The report as a page, and as one HTML file.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use pgleap_proto::fleet::PageReply;
 
 use super::charts::charts;
@@ -26,7 +26,7 @@ pub(in crate::web) fn report_file(report: &Report, cluster: &Cluster) -> String 
                 meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (report.title) }
-                style { (PreEscaped(include_str!("../page.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("../page.css"))) }
             }
             body { main { (contents(report, cluster, |text| html! { (text) })) } }
         }
@@ -35,7 +35,7 @@ pub(in crate::web) fn report_file(report: &Report, cluster: &Cluster) -> String 
 }
 
 /// `text` renders a message. A file cannot link to the coordinator.
-fn contents(report: &Report, cluster: &Cluster, text: fn(&str) -> Markup) -> Markup {
+fn contents(report: &Report, cluster: &Cluster, text: fn(&str) -> Html) -> Html {
     let has_bars = cluster.status.traffic.as_ref().is_some_and(|traffic| traffic.last.is_some());
     let tables = report.tables.iter().filter(|(heading, _)| !has_bars || *heading != PAUSES);
     html! {

@@ -1,6 +1,6 @@
 //! The state of an operation in words.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::units::bytes;
 use pgleap_core::codes::with_code;
 use pgleap_proto::Code;
@@ -103,7 +103,7 @@ pub(super) fn words(status: &OperationStatus) -> String {
     Vec::from_iter(parts.into_iter().flatten()).join(", ")
 }
 
-pub(super) fn badge(status: &OperationStatus) -> Markup {
+pub(super) fn badge(status: &OperationStatus) -> Html {
     let tone = match status.state() {
         _ if needs_attention(status) => "bad",
         Some(Waiting) => Health::of(status).words_and_tone().1,

@@ -287,7 +287,11 @@ fn upgrade_from_9_6_offers_no_resync() {
     for (old_major, is_offered) in [(15, true), (9, false)] {
         let mut cluster = healthy();
         cluster.status.old_major = old_major;
-        assert_eq!(data::data(&visitor(), &cluster.status).0.contains("/resync"), is_offered, "{old_major}");
+        assert_eq!(
+            data::data(&visitor(), &cluster.status).into_string().contains("/resync"),
+            is_offered,
+            "{old_major}"
+        );
     }
 }
 

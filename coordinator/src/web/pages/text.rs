@@ -2,7 +2,7 @@
 //!
 //! Any message may quote a user's name or a server's error, so no command is ever taken from one.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_core::check::describe;
 use pgleap_core::codes::entries;
 use pgleap_proto::Code;
@@ -15,7 +15,7 @@ use crate::web::sentences::capitalized;
 
 /// A command that pgleap has composed, with its arguments quoted for the shell. A terminal acts on a control
 /// character even between quotes, so a command that contains one has no button.
-pub(super) fn command(text: &str) -> Markup {
+pub(super) fn command(text: &str) -> Html {
     html! {
         code { (text) }
         @if !text.contains(char::is_control) {
@@ -25,7 +25,7 @@ pub(super) fn command(text: &str) -> Markup {
 }
 
 /// What a status suggests, with each command on its own line.
-pub(super) fn next_commands(suggestions: &[Suggestion]) -> Markup {
+pub(super) fn next_commands(suggestions: &[Suggestion]) -> Html {
     html! {
         @for one in suggestions {
             @let is_final = one.remark.is_empty() && one.subcommand() == Subcommand::Finish;
@@ -40,12 +40,12 @@ pub(super) fn next_commands(suggestions: &[Suggestion]) -> Markup {
 }
 
 /// A message, with the parts in backticks as code.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn prose(text: &str) -> Html {
     html! { @for (at, part) in text.split('`').enumerate() { @if at % 2 == 0 { (linked(part)) } @else { code { (part) } } } }
 }
 
 /// Markdown that is compiled into pgleap. Unlike those of a message, its commands can be copied.
-pub(super) fn manual(markdown: &'static str) -> Markup {
+pub(super) fn manual(markdown: &'static str) -> Html {
     html! {
         @for (at, part) in without_links(markdown).split('`').enumerate() {
             @if at % 2 == 0 { (linked(&part.replace("**", ""))) }
@@ -56,7 +56,7 @@ pub(super) fn manual(markdown: &'static str) -> Markup {
 }
 
 /// A text whose error codes are links.
-pub(super) fn linked(text: &str) -> Markup {
+pub(super) fn linked(text: &str) -> Html {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
     html! {
         @for part in text.split_inclusive(is_separator) {

@@ -1,6 +1,6 @@
 //! The picture of the poolers, both clusters and their neighbors, with the flow of writes, reads and changes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use pgleap_common::units::bytes;
 use pgleap_core::format;
 use pgleap_core::plan::{OnHost, Phase, Side, TrafficTopology};
@@ -12,7 +12,7 @@ use pgleap_proto::traffic::{Neighbors, Pooler, pooler};
 use super::Cluster;
 use super::state::Health;
 
-pub(super) fn topology(cluster: &Cluster) -> Markup {
+pub(super) fn topology(cluster: &Cluster) -> Html {
     let (Some(topology), Some(operation), status) = (&cluster.topology, &cluster.operation, &cluster.status)
     else {
         return html! {};
@@ -102,7 +102,7 @@ fn node(
     topology: &TrafficTopology,
     (side, writer): (Side, Side),
     at: &OnHost<Node>,
-) -> Markup {
+) -> Html {
     let (Node { name, address, .. }, port) = (&at.what, topology.port(&at.what, writer));
     let observed = status.traffic.iter().flat_map(|traffic| &traffic.nodes).find(|node| node.name == *name);
     let planned = if topology.leader(side).what.name == *name { "primary" } else { "standby" };
