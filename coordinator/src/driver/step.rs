@@ -131,9 +131,11 @@ impl StepTask {
     }
 
     /// Waits while an agent of the operation is of another release. The step's own agent may need it, and would fail.
+    /// Clients may be waiting for the steps that follow a failover, so those wait only for their own agent.
     async fn wait_for_one_release(&self) {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         while let Some(operation) = self.context.known()
+            && !(self.verb == Verb::Do && operation.has_adopted())
             && let Err(error) = self.context.agents.require_one_release(&operation).await
         {
             self.context.live.waits(&self.context.operation, &self.step.id, |_| error);

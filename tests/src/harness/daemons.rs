@@ -196,6 +196,19 @@ impl Fleet {
         self.start_agent(host).await
     }
 
+    /// Stops all agents at the same moment with SIGTERM, and starts them again. Then does so with the first coordinator.
+    pub async fn restart_all(&mut self) -> Result<()> {
+        std::thread::scope(|scope| {
+            for process in self.agents.values_mut().filter_map(|agent| agent.process.as_mut()) {
+                scope.spawn(|| process.terminate());
+            }
+        });
+        for host in self.host_names() {
+            self.start_agent(&host).await?;
+        }
+        self.restart_member(1).await
+    }
+
     /// Returns the address of a host's agent.
     pub fn agent_address(&self, host: &str) -> Option<String> {
         self.agents.get(host).map(Agent::endpoint)

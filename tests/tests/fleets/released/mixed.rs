@@ -2,7 +2,9 @@
 //!
 //! Verifies that:
 //! - an agent of either release protects its disk while the coordinator runs the other, which learns of it later;
-//! - a switchover that the update has interrupted is completed after its decision, and aborted before it.
+//! - a switchover that the update has interrupted is completed after its decision, and aborted before it;
+//! - no client notices if all daemons restart at once;
+//! - poolers follow a failover although the agent of a standby still runs the release.
 
 use anyhow::{Result, ensure};
 use pgleap_proto::Code;
@@ -10,6 +12,7 @@ use pgleap_tests::faults;
 use pgleap_tests::harness::Fleet;
 use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::os_user::OsUser;
+use pgleap_tests::ledger::{self, Record};
 use pgleap_tests::scenario::{LIMIT, Options, Scenario};
 use pgleap_tests::switching::{self, Side};
 
@@ -120,6 +123,49 @@ async fn end_switchover((failpoint, writer): (&str, Side)) -> Result<()> {
     scenario.write_more(30).await?;
     let records = scenario.stop_load().await?;
     scenario.prove_both_sides(writer, &records).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_client_notices_that_all_daemons_restart_at_once() -> Result<()> {
+    let Some(mut scenario) = begin(switching::options(&[])).await? else { return Ok(()) };
+    scenario.prepare_for_switchover().await?;
+    scenario.load(ledger::Options::light(60.0)).await?;
+    let readers = scenario.readers().await?;
+    scenario.fleet.base.install(&["pgleap", "pgleap-agent"])?;
+    scenario.fleet.restart_all().await?;
+    scenario.write_more(300).await?;
+
+    let reads = readers.stop().await?;
+    ensure!(reads.answered > 0 && reads.failures.is_empty(), "reads failed: {:?}", reads.failures);
+    let records = scenario.stop_load().await?;
+    records.iter().try_for_each(Record::none_failed)?;
+    scenario.prove_both_sides(Side::Old, &records).await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_is_followed_although_a_standby_is_not_updated() -> Result<()> {
+    let Some(mut scenario) = begin(switching::options(&[])).await? else { return Ok(()) };
+    scenario.prepare_for_switchover().await?;
+    update(&mut scenario.fleet, Daemons::Coordinator).await?;
+    let standby = scenario.fleet.new[1].name.clone();
+    for host in scenario.fleet.host_names().into_iter().filter(|host| *host != standby) {
+        scenario.fleet.restart_agent(&host).await?;
+    }
+    let mixed = scenario.fleet.wait_for("the mismatch", LIMIT, |status| {
+        status.problems.iter().any(|one| one.code == Code::AgentTooOld.to_string() && one.subject == standby)
+    });
+    mixed.await?;
+
+    // The poolers must lead to the first node.
+    scenario.fleet.old.nodes.swap(0, 1);
+    scenario.fleet.old.nodes[1].stop(&scenario.fleet.base).await?;
+    scenario.fleet.old.nodes[0].execute("postgres", "SELECT pg_promote()").await?;
+    scenario.explain(scenario.poolers_point_to(Side::Old).await).await?;
+    scenario.poolers_admit_clients().await?;
     scenario.fleet.passed();
     Ok(())
 }
