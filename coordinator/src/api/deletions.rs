@@ -45,8 +45,8 @@ impl Api {
             Some(Requested::Cancel(_)) | None => Command::Cancel { operation },
         };
         let after = found.preview(&command).map_err(|rejection| precondition(rejection.diagnostic()))?;
-        self.agents.require_one_release(found).await.map_err(precondition)?;
         let losses = Box::pin(self.losses(found, &after)).await;
+        self.agents.require_one_release(found).await.map_err(precondition)?;
         Ok(ListDeletionsReply { operation: after.id.clone(), deletions: deletions::list(&after), losses })
     }
 
@@ -65,11 +65,12 @@ impl Api {
         if extent == Extent::Nothing {
             return Ok(());
         }
-        // A node whose agent only needs an update is not lost. `abandon` stays possible, for a host that cannot get one.
+        let losses = Box::pin(self.losses(found, &after)).await;
+        // A node whose agent only needs an update is not lost; the inspection may be the first to find that out.
+        // `abandon` stays possible, for a host that cannot get one.
         if !matches!(command, Command::Abandon { .. }) {
             self.agents.require_one_release(found).await.map_err(precondition)?;
         }
-        let losses = Box::pin(self.losses(found, &after)).await;
         let saved = match extent {
             Extent::Cluster | Extent::LocalWrites => Box::pin(self.saved(found, true)).await,
             _ => Vec::new(),

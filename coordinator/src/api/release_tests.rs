@@ -75,6 +75,22 @@ async fn no_command_takes_an_agent_of_another_release_for_a_lost_server() {
 }
 
 #[tokio::test]
+async fn agent_of_another_release_that_is_slow_to_respond_is_not_lost() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    fixture.agents[0].run_other_release();
+    until(&mut client, |status| mismatching(status) == ["db1"]).await;
+    fixture.agents[0].stall();
+
+    assert_eq!(errors_about("db1", check(&mut client).await), [mismatch_of("db1")]);
+    let cancel = CancelRequest { name: "ledger".into(), ..Default::default() };
+    let dry_run = ListDeletionsRequest { command: Some(list_deletions_request::Command::Cancel(cancel)) };
+    let error = diagnostic(&client.list_deletions(dry_run).await.unwrap_err());
+    assert!(error.is(Code::AgentTooOld), "{error:?}");
+    serving.stop().await;
+}
+
+#[tokio::test]
 async fn comparison_that_an_update_has_prevented_leaves_no_blocker() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;

@@ -17,6 +17,7 @@ use pgleap_proto::caller::{Caller, Meant};
 use pgleap_proto::traffic::throughput_client::ThroughputClient;
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -36,6 +37,10 @@ const KEEPALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeo
 
 /// How many clusters are inspected at the same time. The facts are large, and hundreds of operations may ask at once.
 const MAX_CONCURRENT_INSPECTIONS: usize = 16;
+
+/// How long an agent of another release may be unreachable before it counts as lost. Commands offer to go on without
+/// a lost agent, at the price of data, whereas this one may only be slow or restarting.
+const MISMATCH_TTL: Duration = Duration::from_secs(30);
 
 /// An agent could not be called.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -103,6 +108,22 @@ pub trait Connect: fmt::Debug + Send + Sync {
     async fn connect(&self, host: &str, address: &str) -> Result<(Link, IsClosed), Cause>;
 }
 
+/// By host, the error of each agent that has another protocol number, and when it last responded.
+#[derive(Default)]
+struct OtherReleases(HashMap<String, (Diagnostic, Instant)>);
+
+impl OtherReleases {
+    /// Takes the outcome of an attempt to connect.
+    fn record(&mut self, host: &str, failure: Option<&Cause>, now: Instant) {
+        let is_recent = self.0.get(host).is_some_and(|(_, seen)| now - *seen < MISMATCH_TTL);
+        match failure {
+            Some(Cause::Mismatch(error)) => _ = self.0.insert(host.to_owned(), (error.clone(), now)),
+            Some(Cause::Connection(_)) if is_recent => {}
+            Some(Cause::Connection(_)) | None => _ = self.0.remove(host),
+        }
+    }
+}
+
 /// The connections of one coordinator to its agents.
 pub struct Agents {
     identity: Option<TlsIdentity>,
@@ -111,8 +132,7 @@ pub struct Agents {
     /// One lock for each host, held during a handshake with its agent.
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     links: Mutex<HashMap<(String, String), (Link, IsClosed)>>,
-    /// By host, the error of each agent that had another protocol number at the last attempt to connect.
-    mismatches: Mutex<HashMap<String, Diagnostic>>,
+    mismatches: Mutex<OtherReleases>,
     offered: Mutex<Offered>,
     inspecting: Semaphore,
 }
@@ -223,10 +243,7 @@ impl Agents {
             return Ok(link.clone());
         }
         let connected = self.connect.connect(host, address).await;
-        match &connected {
-            Err(Cause::Mismatch(error)) => self.mismatches().insert(host.to_owned(), error.clone()),
-            Ok(_) | Err(Cause::Connection(_)) => self.mismatches().remove(host),
-        };
+        self.mismatches().record(host, connected.as_ref().err(), Instant::now());
         let (link, is_closed) = connected.map_err(|cause| Unreachable {
             host: host.to_owned(),
             address: address.to_owned(),
@@ -236,12 +253,12 @@ impl Agents {
         Ok(link)
     }
 
-    /// The error of the last attempt to connect to this host, if its agent had another protocol number.
+    /// The error of this host, if its agent has another protocol number.
     pub fn mismatch(&self, host: &str) -> Option<Diagnostic> {
-        self.mismatches().get(host).cloned()
+        self.mismatches().0.get(host).map(|(error, _)| error.clone())
     }
 
-    fn mismatches(&self) -> MutexGuard<'_, HashMap<String, Diagnostic>> {
+    fn mismatches(&self) -> MutexGuard<'_, OtherReleases> {
         self.mismatches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -302,5 +319,28 @@ impl Network {
         let mut client = AgentClient::with_interceptor(link, caller);
         let reply = client.hello(HelloRequest { known: None, offers: true }).await;
         Some(reply.ok()?.into_inner().version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_of_another_release_is_lost_only_after_a_long_silence() {
+        let mismatch = Cause::Mismatch(Diagnostic::unspecified("another release"));
+        let silence = Cause::Connection("timed out".to_owned());
+        let mut known = OtherReleases::default();
+        let start = Instant::now();
+        for (seconds, failure, is_known) in [
+            (0, Some(&mismatch), true),
+            (29, Some(&silence), true),
+            (30, Some(&silence), false),
+            (31, Some(&mismatch), true),
+            (32, None, false),
+        ] {
+            known.record("db1", failure, start + Duration::from_secs(seconds));
+            assert_eq!(known.0.contains_key("db1"), is_known, "after {seconds} s");
+        }
     }
 }

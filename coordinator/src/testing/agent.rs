@@ -49,11 +49,20 @@ pub struct Call {
     pub joined: bool,
 }
 
+/// What listens at the agent's address.
+#[derive(Clone, Default)]
+enum Program {
+    #[default]
+    Current,
+    Other(Release),
+    /// It accepts no connection.
+    Stalled,
+}
+
 #[derive(Default)]
 struct Inner {
     host: String,
-    /// None: the current one.
-    release: watch::Sender<Option<Release>>,
+    program: watch::Sender<Program>,
     /// Every identity that the journal has had. The last one is current.
     history: Mutex<Vec<AgentIdentity>>,
     handshakes: Mutex<usize>,
@@ -89,9 +98,17 @@ impl FakeAgent {
         let identity = identity.clone();
         let agent = self.clone();
         tokio::spawn(async move {
-            let mut installed = agent.0.release.subscribe();
+            let mut installed = agent.0.program.subscribe();
             loop {
-                let release = installed.borrow_and_update().clone().unwrap_or_else(Release::current);
+                let program = installed.borrow_and_update().clone();
+                let release = match program {
+                    Program::Current => Release::current(),
+                    Program::Other(release) => release,
+                    Program::Stalled => {
+                        installed.changed().await.unwrap();
+                        continue;
+                    }
+                };
                 let incoming =
                     identity.incoming(TcpListener::from_std(listener.try_clone().unwrap()).unwrap());
                 let replaced = async { installed.changed().await.unwrap() };
@@ -106,12 +123,17 @@ impl FakeAgent {
 
     /// Closes the connections, and continues as an agent of another release.
     pub fn run_other_release(&self) {
-        self.0.release.send_replace(Some(Release { version: "9.9.9".into(), protocol: 99 }));
+        self.0.program.send_replace(Program::Other(Release { version: "9.9.9".into(), protocol: 99 }));
+    }
+
+    /// Closes the connections, and lets new ones time out.
+    pub fn stall(&self) {
+        self.0.program.send_replace(Program::Stalled);
     }
 
     /// Closes the connections, and continues as an agent of the coordinator's release.
     pub fn update(&self) {
-        self.0.release.send_replace(None);
+        self.0.program.send_replace(Program::Current);
     }
 
     pub(super) fn traffic(&self) -> &TrafficScript {
