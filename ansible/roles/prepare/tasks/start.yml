@@ -54,37 +54,22 @@
   delegate_to: localhost
   become: false
   run_once: true
-  vars:
-    prepare_has_checked: "{{ prepare_check.rc in [0, 3] }}"
   block:
     - name: Run pgleap check
       ansible.builtin.command:
-        argv: "{{ prepare_pgleap + ['check', prepare_names.cluster, '--quick'] }}"
-      changed_when: false
-      failed_when: false
-      register: prepare_check
-
-    - name: Count the warnings
-      ansible.builtin.command:
         argv: "{{ prepare_pgleap + ['check', prepare_names.cluster, '--quick', '--json'] }}"
       changed_when: false
-      failed_when: prepare_counted.rc not in [0, 3]
-      register: prepare_counted
-      when: prepare_has_checked and not prepare_accept_warnings | bool
+      failed_when: prepare_check.rc not in [0, 3]
+      register: prepare_check
 
-    # A completed check ends with the command to type next, which is not the one for the playbook.
     - name: Show the findings
       ansible.builtin.debug:
-        msg: >-
-          {{ (prepare_check.stdout | regex_replace(prepare_details, '\1')).splitlines()
-          + (prepare_check.stderr_lines[:-1] if prepare_has_checked else prepare_check.stderr_lines)
-          + (['Fix the errors, then run this playbook again.'] if prepare_check.rc else [])
-          + (['To give tables without a key a replica identity, add -e prepare_replica_identity=true.'] if prepare_offers else [])
-          + (['To accept the warnings, add -e prepare_accept_warnings=true.'] if prepare_warns else []) }}
+        msg: "{{ lookup('template', 'findings.j2').splitlines() }}"
       vars:
-        prepare_details: '(?m)^(note .*)(\n .*)*'
-        prepare_offers: "{{ 'REPLICA IDENTITY' in prepare_fixes.stdout and not prepare_replica_identity | bool }}"
-        prepare_warns: "{{ prepare_counted is not skipped and (prepare_counted.stdout_lines[-1] | from_json).kind.Summary.warnings > 0 }}"
+        prepare_findings: >-
+          {{ prepare_check.stdout_lines | map('from_json') | map(attribute='kind', default={})
+          | selectattr('Finding', 'defined') | map(attribute='Finding') | list }}
+        prepare_warns: "{{ not prepare_accept_warnings | bool and prepare_findings | selectattr('severity', '==', 2) | list | length > 0 }}"
       failed_when: prepare_check.rc != 0 or prepare_warns
 
 # They would take members out of HAProxy's configuration while these are not in the DCS.
