@@ -1,17 +1,19 @@
 //! The playbook `upgrade` replaces the packages of the newest release on real hosts, during an operation and under load.
 //!
 //! Verifies that:
-//! - during a switchover or a finish it refuses and changes nothing, as does `install` with the new packages;
+//! - during a switchover or a finish it refuses and changes nothing;
+//! - so it does for only some of the operation's hosts, and so does `install` with the new packages;
 //! - no transaction fails during the update, or in the switchover, rollback and finish after it;
 //! - the release's command line works throughout;
 //! - a second run changes nothing;
-//! - a switchover that begins after its last check does not wait for the hosts of other clusters.
+//! - a switchover that begins after its last check does not wait for the hosts of other clusters;
+//! - the pooler follows a failover from a primary whose host is lost in the middle of the update.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pgleap_tests::harness::fleet_file::PoolerEntry;
 use pgleap_tests::harness::postgres::APP;
 use pgleap_tests::harness::{connect, eventually, skip};
-use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, STAGE_TIMEOUT, impossible};
+use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, Recap, STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger, Record, Target};
 use tokio_postgres::Config;
 
@@ -20,6 +22,7 @@ use crate::released::releases;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 const PASSWORD: &str = "ledger";
+const MOVING: &str = "rollback or finish of ledger";
 const POOLER_PORT: u16 = 6432;
 const COORDINATOR_FAILPOINTS: &str = "/var/lib/pgleap/coordinator";
 const AGENT_FAILPOINTS: &str = "/var/lib/pgleap/agent";
@@ -33,12 +36,13 @@ async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     let armed = format!("{COORDINATOR_FAILPOINTS}/switchover.armed.hold");
     on_every_host(hosts, &format!("touch {armed}"))?;
     operator.pgleap(&["switchover", "ledger", "--no-wait"])?;
-    refuses(hosts, inventory, "upgrade", 1).await?;
-    refuses(hosts, inventory, "install", 1).await?;
+    refuses(hosts, inventory.play(hosts, "upgrade", 1, &[]), MOVING).await?;
     on_every_host(hosts, &format!("rm {armed}"))?;
     until_switched(&operator).await?;
     operator.pgleap(&["reverse", "ledger"])?;
 
+    refuses(hosts, inventory.play(hosts, "install", 1, &[]), "playbook upgrade").await?;
+    refuses(hosts, inventory.play(hosts, "upgrade", 1, &["--limit", "h1,h2"]), "leaves out h3").await?;
     upgrade(hosts, inventory, 1).await?;
     let again = inventory.play(hosts, "upgrade", 1, &[]).await?;
     ensure!(again.changed == 0, "a second run changes something:\n{}", again.output);
@@ -51,13 +55,13 @@ async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     let undoing = format!("{AGENT_FAILPOINTS}/undo.before-journal.hold");
     on_every_host(hosts, &format!("touch {undoing}"))?;
     operator.pgleap(&["finish", "ledger", "--yes", "--no-wait"])?;
-    refuses(hosts, inventory, "upgrade", 2).await?;
+    refuses(hosts, inventory.play(hosts, "upgrade", 2, &[]), MOVING).await?;
     on_every_host(hosts, &format!("rm {undoing}"))?;
     operator.pgleap(&["watch", "ledger", "--until-idle"])?;
     ensure!(operator.operation()?["state"] == "finished", "{:#}", operator.operation()?);
     let record = load.stop().await?;
     record.none_failed()?;
-    verify(hosts, &record).await
+    verify(hosts, "h2", &record).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,6 +70,8 @@ async fn playbook_first_restarts_the_agents_of_an_interrupted_switchover() -> Re
     let inventory = &Inventory::write(hosts, &["h1"], |_| AgentVars::default())?;
     let (operator, load) = ready_with_the_release(hosts, inventory).await?;
     let coordinator = DelayedStop::of(hosts, "h1", "pgleap-coordinator")?;
+    let agents = HOSTS.map(|host| DelayedStop::of(hosts, host, "pgleap-agent"));
+    let agents = Result::<Vec<_>>::from_iter(agents)?;
     let other_agent = DelayedStop::of(hosts, "other", "pgleap-agent")?;
 
     let switch = async {
@@ -75,13 +81,35 @@ async fn playbook_first_restarts_the_agents_of_an_interrupted_switchover() -> Re
         operator.pgleap(&["switchover", "ledger", "--no-wait"])?;
         until_exists(hosts, "h1", &format!("{decided}.held")).await?;
         coordinator.allow()?;
+        agents.iter().try_for_each(DelayedStop::allow)?;
         other_agent.until_requested().await?;
         until_switched(&operator).await?;
         commit_more(&load).await?;
         other_agent.allow()
     };
     tokio::try_join!(inventory.play(hosts, "upgrade", 1, &[]), switch)?;
-    verify(hosts, &load.stop().await?).await
+    verify(hosts, "h2", &load.stop().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooler_follows_a_failover_in_the_middle_of_the_update() -> Result<()> {
+    let Some(hosts) = &boot(&HOSTS).await? else { return Ok(()) };
+    let inventory = &Inventory::write(hosts, &["h1"], |_| AgentVars::default())?;
+    let (operator, load) = ready_with_the_release(hosts, inventory).await?;
+    operator.pgleap(&["switchover", "ledger"])?;
+    let coordinator = DelayedStop::of(hosts, "h1", "pgleap-coordinator")?;
+
+    // The playbook does not get any further either, as if the control host were lost too.
+    tokio::select! {
+        played = inventory.play(hosts, "upgrade", 1, &[]) => bail!("the playbook has ended: {played:?}"),
+        requested = coordinator.until_requested() => requested?,
+    }
+    hosts.machine("h2").ssh("systemctl stop 'pgleap-restart-*' pgleap-agent 'pgleap-postgres@*'")?;
+    hosts.cut_off("h2")?;
+    coordinator.allow()?;
+    hosts.machine("h3").ssh("runuser -u postgres -- psql -Xc 'SELECT pg_promote()'")?;
+    commit_more(&load).await?;
+    verify(hosts, "h3", &load.stop().await?).await
 }
 
 /// None: the test cannot run here.
@@ -129,14 +157,13 @@ async fn ready_with_the_release<'h>(
     Ok((operator, load))
 }
 
-async fn refuses(hosts: &Hosts, inventory: &Inventory, playbook: &str, revision: u32) -> Result<()> {
+async fn refuses(hosts: &Hosts, play: impl Future<Output = Result<Recap>>, reason: &str) -> Result<()> {
     let installed =
         "dpkg-query -W pgleap pgleap-agent; systemctl show -P MainPID pgleap-agent pgleap-coordinator";
     let before = on_every_host(hosts, installed)?;
-    let refusal = inventory.play(hosts, playbook, revision, &[]).await.err();
-    let refusal = refusal.with_context(|| format!("the playbook {playbook} has succeeded"))?;
-    ensure!(refusal.to_string().contains("rollback or finish of ledger"), "{refusal}");
-    ensure!(on_every_host(hosts, installed)? == before, "the playbook {playbook} has changed a host");
+    let refusal = play.await.err().with_context(|| format!("the playbook has not said: {reason}"))?;
+    ensure!(refusal.to_string().contains(reason), "{refusal}");
+    ensure!(on_every_host(hosts, installed)? == before, "the playbook has changed a host: {refusal}");
     Ok(())
 }
 
@@ -154,8 +181,8 @@ async fn commit_more(load: &Ledger) -> Result<()> {
         .await
 }
 
-async fn verify(hosts: &Hosts, record: &Record) -> Result<()> {
-    ledger::verify(record, |_| login(hosts, "h2", 5432)).await?.require("the new primary")?;
+async fn verify(hosts: &Hosts, primary: &str, record: &Record) -> Result<()> {
+    ledger::verify(record, |_| login(hosts, primary, 5432)).await?.require("the new primary")?;
     println!("{} commits, each exactly once", record.acknowledged());
     Ok(())
 }

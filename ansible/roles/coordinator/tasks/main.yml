@@ -16,9 +16,19 @@
     - coordinator_package | length > 0
     - coordinator_unit.status.ActiveState == 'active'
 
-- name: Refuse an update during a switchover
-  ansible.builtin.include_tasks: refuse_switchover.yml
+- name: Refuse an update during an operation
   when: coordinator_replacement is changed # noqa: no-handler
+  block:
+    - name: Read the status
+      ansible.builtin.include_tasks: status.yml
+
+    - name: Refuse if there is one
+      ansible.builtin.assert:
+        that: coordinator_operations | length == 0
+        fail_msg: >-
+          This would update pgleap one host at a time, during the operation of
+          {{ coordinator_operations | map(attribute='cluster') | join(', ') }}. Run the playbook upgrade first.
+        quiet: true
 
 - name: Install the package
   ansible.builtin.import_tasks: package.yml

@@ -2,7 +2,7 @@
 - name: Read the status
   ansible.builtin.import_tasks: status.yml
 
-# One that waits for an agent of another release (PGL-6204) can only end once the update is complete.
+# Between the parts of a switchover, or the steps of a finish, clients may have no server.
 - name: Refuse during a switchover or finish
   ansible.builtin.assert:
     that: coordinator_busy | length == 0
@@ -12,9 +12,4 @@
     quiet: true
   run_once: true # noqa: run-once[task]
   vars:
-    coordinator_busy: >-
-      {%- set found = [] -%}
-      {%- for operation in coordinator_moving if 'PGL-6204' not in operation.problems | map(attribute='code', default='') -%}
-      {%- set _ = found.append(operation.operation) -%}
-      {%- endfor -%}
-      {{ found }}
+    coordinator_busy: "{{ coordinator_unmixed | selectattr('state', 'in', ['switching', 'finishing']) | map(attribute='operation') | list }}"

@@ -1,19 +1,15 @@
 ---
-- name: Find the process of the coordinator
-  ansible.builtin.systemd_service:
-    name: pgleap-coordinator.service
-  register: coordinator_unit
+- name: Find out whether the coordinator was replaced
+  ansible.builtin.import_tasks: replaced.yml
 
-# The package may have been installed by an earlier run that did not get this far.
-- name: Check whether the running binary was replaced
-  ansible.builtin.stat:
-    path: "/proc/{{ coordinator_unit.status.MainPID }}/exe"
-    get_checksum: false
-  register: coordinator_running
-  changed_when: coordinator_package_changed or (coordinator_running.stat.lnk_target | default('')).endswith(' (deleted)')
+- name: Request its restart
+  ansible.builtin.debug:
+    msg: The coordinator runs a binary that was replaced.
+  when: coordinator_is_replaced
+  changed_when: true
   notify: Restart pgleap coordinator
 
-- name: Restart the coordinator if so
+- name: Restart the coordinator
   ansible.builtin.meta: flush_handlers
 
 - name: Wait until the coordinator has rejoined the group

@@ -12,9 +12,18 @@
   retries: 60
   delay: 1
 
-# Between the parts of a switchover, or the steps of a finish, clients may have no server.
-- name: Select the operations that are moving clients
+- name: Select the operations in progress, and their hosts
   ansible.builtin.set_fact:
-    coordinator_moving: >-
-      {{ (coordinator_status.stdout | from_json).operations | selectattr('state', 'in', ['switching', 'finishing']) | list }}
+    coordinator_operations: "{{ coordinator_active }}"
+    coordinator_operation_hosts: "{{ coordinator_active | map(attribute='steps') | flatten | map(attribute='host') | unique | list }}"
+    # An operation that waits for an agent of another release (PGL-6204) needs the rest of the update.
+    coordinator_unmixed: >-
+      {%- set found = [] -%}
+      {%- for operation in coordinator_active if 'PGL-6204' not in operation.problems | map(attribute='code', default='') -%}
+      {%- set _ = found.append({'operation': operation.operation, 'state': operation.state}) -%}
+      {%- endfor -%}
+      {{ found }}
+  vars:
+    coordinator_active: >-
+      {{ (coordinator_status.stdout | from_json).operations | rejectattr('state', 'in', ['queued', 'finished', 'cancelled']) | list }}
   run_once: true # noqa: run-once[task]
