@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // `next` has them as text.
         .field_attribute("OperationStatus.suggestions", "#[serde(skip)]")
         .field_attribute("RolloutStatus.suggestions", "#[serde(skip)]")
+        .field_attribute("Diagnostic.accept", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         .boxed(".pgleap.node.v1.Node.remote")

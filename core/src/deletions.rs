@@ -332,6 +332,7 @@ pub fn refusal(verb: &str, cluster: &str, losses: &[OnlyCopy], accepted: &[Strin
         _ => "Save the data that you need; see docs/deletions.md.".to_owned(),
     }));
     let error = Diagnostic::new(Code::OnlyCopy, message)
+        .with_accept(open.iter().take(MAX_NAMED).map(|loss| &loss.accept))
         .with_detail(format!("Losses:\n{}Nothing was changed.", String::from_iter(lines.chain(more))));
     Some(
         hints

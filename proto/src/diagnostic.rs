@@ -16,6 +16,9 @@ const UNSPECIFIED: &str = "unspecified";
 const MAX_STATUS_DETAILS_BYTES: usize = 2560;
 
 impl Diagnostic {
+    /// Stands for `--accept-warnings` in [`Diagnostic::accept`].
+    pub const WARNINGS: &str = "warnings";
+
     /// An error with a code.
     pub fn new(code: Code, message: impl Into<String>) -> Diagnostic {
         Diagnostic::unspecified(message).with_code(code)
@@ -70,6 +73,13 @@ impl Diagnostic {
         Diagnostic { hint: joined(&self.hint, hint.as_ref()), ..self }
     }
 
+    /// Adds values of `--accept` that override it.
+    #[must_use]
+    pub fn with_accept<V: Into<String>>(mut self, values: impl IntoIterator<Item = V>) -> Diagnostic {
+        self.accept.extend(values.into_iter().map(Into::into));
+        self
+    }
+
     /// Puts `context: ` before the message.
     #[must_use]
     pub fn context(self, context: impl Display) -> Diagnostic {
@@ -79,11 +89,13 @@ impl Diagnostic {
     /// A gRPC status that has the whole text as its message and the fields as its details.
     pub fn into_status(self, code: tonic::Code) -> Status {
         let text = self.to_string();
-        let fields = if self.encoded_len() <= MAX_STATUS_DETAILS_BYTES {
+        let mut fields = if self.encoded_len() <= MAX_STATUS_DETAILS_BYTES {
             self
         } else {
-            Diagnostic { code: self.code, sqlstate: self.sqlstate, ..Diagnostic::default() }
+            Diagnostic { message: String::new(), detail: String::new(), hint: String::new(), ..self }
         };
+        // The next refusal names the rest.
+        while fields.encoded_len() > MAX_STATUS_DETAILS_BYTES && fields.accept.pop().is_some() {}
         Status::with_details(code, text, fields.encode_to_vec().into())
     }
 

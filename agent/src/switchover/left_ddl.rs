@@ -61,7 +61,8 @@ impl LeftDdl {
                 "tables in database \"{database}\" were altered on node {node}, and are being compared"
             );
             return Err(StepError::new(Code::DdlNotReplicated, message)
-                .with_hint("Wait for the result, or pass \"--accept ddl\"."));
+                .with_hint("Wait for the result, or pass \"--accept ddl\".")
+                .with_accept("ddl"));
         }
         if tag == REINDEX {
             let (database, node) = (&database.facts.database, &view.node().name);

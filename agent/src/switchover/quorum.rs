@@ -59,7 +59,8 @@ pub(super) async fn wait(view: &View, session: &Session, limit: Wait) -> Result<
                 count(needed, "required standby", "required standbys"),
                 limit.elapsed().as_millis()
             ))
-            .with_hint(format!("Restore the standbys and retry, or use --accept {accept}.")));
+            .with_hint(format!("Restore the standbys and retry, or use --accept {accept}."))
+            .with_accept(accept));
         }
     }
 }

@@ -37,7 +37,8 @@ impl Unlogged {
             ),
         )
         .with_detail("The rows of an unlogged table are not replicated.")
-        .with_hint("Use \"--accept unlogged-tables\" to switch over without them.");
+        .with_hint("Use \"--accept unlogged-tables\" to switch over without them.")
+        .with_accept("unlogged-tables");
         // The next attempt may hand the new table over.
         Err(StepError { timed_out: !self.had_tables, ..error })
     }

@@ -186,9 +186,8 @@ pub(super) fn refusal(
         if complete.len() <= MAX_DETAIL_BYTES { complete } else { shortened(list(1), MAX_DETAIL_BYTES) };
     let message = format!("cannot {action} cluster \"{cluster}\": {}{more}", shortened(first.message, 1024));
     let detail = format!("Blockers:\n{list}Nothing was changed, and no client was paused.");
-    Some(
-        Diagnostic::new(code, message).with_detail(detail).with_hint(hint(verb, cluster, blockers, accepted)),
-    )
+    let error = Diagnostic::new(code, message).with_accept(blockers.iter().flat_map(|one| &one.accept));
+    Some(error.with_detail(detail).with_hint(hint(verb, cluster, blockers, accepted)))
 }
 
 /// Has one command with the values that were given and those that are still needed.

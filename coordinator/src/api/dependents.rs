@@ -86,7 +86,8 @@ impl Api {
         let message = format!("cannot finish: something may still depend on the {retired} cluster");
         Err(Diagnostic::new(Code::DependentsRemain, message)
             .with_detail(format!("Found:\n  {}\n{UNCHANGED}", found.join("\n  ")))
-            .with_hint(format!("Move what depends on it, and start what is down. To accept the consequences, add --accept {DEPENDENTS}.")))
+            .with_hint(format!("Move what depends on it, and start what is down. To accept the consequences, add --accept {DEPENDENTS}."))
+            .with_accept([DEPENDENTS]))
     }
 
     /// Refuses a conversion after which readers would have no pooler.
@@ -106,7 +107,8 @@ impl Api {
         }
         Err(precondition(Diagnostic::new(Code::DependentsRemain, "cannot convert the last standby of the old cluster")
             .with_detail(format!("Until the finish, a load balancer that checks the old Patroni would find no replica. {UNCHANGED}"))
-            .with_hint(format!("Leave it to \"pgleap finish --take-port\", or send the readers to the primary and add --accept {DEPENDENTS}."))))
+            .with_hint(format!("Leave it to \"pgleap finish --take-port\", or send the readers to the primary and add --accept {DEPENDENTS}."))
+            .with_accept([DEPENDENTS])))
     }
 
     /// Refuses unless the agents can stop the old cluster's Patroni, and change the files of both.

@@ -143,6 +143,7 @@ fn not_ready(cluster: &str, unready: &Unready) -> Status {
         false => {
             Diagnostic::new(Code::CheckWarnings, format!("the check of cluster \"{cluster}\" found {what}"))
                 .with_hint("Fix the warnings, or start with --accept-warnings.")
+                .with_accept([Diagnostic::WARNINGS])
         }
     };
     let lines = lines.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n");

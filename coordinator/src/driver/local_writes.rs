@@ -14,14 +14,8 @@ use pgleap_core::plan::{OnHost, Side};
 /// Where the operator reads how to copy the rows.
 const GUIDE: &str = "docs/runbook.md, \"Local writes on the subscriber\"";
 
-const TO_SEE: &str = "to see them";
-const TO_DISCARD: &str = "once they are copied, or if they are unwanted";
-
-/// Splits a line of evidence into its remark and its command. Other lines may contain users' text.
-pub fn split_command(line: &str) -> Option<(&str, &str)> {
-    let at = line.find(": psql ").filter(|_| line.starts_with(TO_SEE) || line.starts_with(TO_DISCARD))?;
-    Some(line.split_at(at + 2))
-}
+/// Starts a line of evidence that is a command for a shell. No other line starts with it, or with users' text.
+pub const PROMPT: &str = "$ ";
 
 /// A short text for the status of a node. Empty if there are no such rows.
 pub fn summary(tables: &[StrayRows]) -> String {
@@ -93,15 +87,17 @@ pub fn written(
             shell(&node.superuser),
             shell(database)
         );
-        evidence.push(if version.has(Feature::SlotCopies) {
-            format!(
-                "{TO_SEE}, on host {}: {psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
-                 -c \"SELECT data FROM pg_logical_slot_peek_changes('pgleap_strays', NULL, NULL, 'only-local', 'on', 'skip-empty-xacts', 'on')\"",
-                node.host
-            )
+        if version.has(Feature::SlotCopies) {
+            evidence.push(format!("to see them, on host {}:", node.host));
+            evidence.push(format!(
+                "{PROMPT}{psql} -c \"SELECT pg_copy_logical_replication_slot('{slot}', 'pgleap_strays', true, 'test_decoding')\" \
+                 -c \"SELECT data FROM pg_logical_slot_peek_changes('pgleap_strays', NULL, NULL, 'only-local', 'on', 'skip-empty-xacts', 'on')\""
+            ));
         } else {
-            format!("{TO_SEE}: run \"pgleap validate {cluster}\", then \"pgleap evidence {cluster}\"")
-        });
+            evidence.push(format!(
+                "to see them: run \"pgleap validate {cluster}\", then \"pgleap evidence {cluster}\""
+            ));
+        }
         let discard = if version.has(Feature::SlotAdvance) {
             format!("SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())")
         } else {
@@ -112,7 +108,8 @@ pub fn written(
                 "SELECT count(*) FROM pg_logical_slot_get_binary_changes('{slot}', NULL, NULL, {options})"
             )
         };
-        evidence.push(format!("{TO_DISCARD}: {psql} -c \"{discard}\""));
+        evidence.push("once they are copied, or if they are unwanted:".to_owned());
+        evidence.push(format!("{PROMPT}{psql} -c \"{discard}\""));
     }
     Some((reason, evidence))
 }
@@ -180,21 +177,20 @@ mod tests {
             assert!(reason.message.contains(fact), "{fact}: {reason}");
         }
         assert!(reason.hint.contains("pgleap retry shop --carry"), "{reason}");
-        assert_eq!(evidence.len(), 4, "a database is named once: {evidence:?}");
+        assert_eq!(evidence.len(), 6, "a database is named once: {evidence:?}");
         assert!(
-            evidence[3].contains("-d 'it'\\''s'") && evidence[3].contains("advance('slot'"),
+            evidence[5].contains("-d 'it'\\''s'") && evidence[5].contains("advance('slot'"),
             "{evidence:?}"
         );
-        let commands = Vec::from_iter(evidence.iter().filter_map(|line| split_command(line)?.1.get(..7)));
+        let commands = Vec::from_iter(evidence.iter().filter_map(|line| line.strip_prefix(PROMPT)?.get(..7)));
         assert_eq!(commands, ["psql -h"; 2]);
-        assert_eq!(split_command("table a: psql -c evil"), None);
         for (major, lists, discards) in
             [(11, "pgleap validate", "slot_advance"), (10, "pgleap validate", "'proto_version'")]
         {
             let node = Node { major, ..node.clone() };
             let (_, evidence) =
                 written("shop", (Side::Old, Side::New), (&node, "tag"), &observation).unwrap();
-            assert!(evidence[2].contains(lists) && evidence[3].contains(discards), "{major}: {evidence:?}");
+            assert!(evidence[2].contains(lists) && evidence[4].contains(discards), "{major}: {evidence:?}");
         }
         let summary = summary(&observation.strays);
         assert!(summary.starts_with("18 rows") && summary.contains("16 in table public.visit"), "{summary}");

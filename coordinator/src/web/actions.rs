@@ -5,9 +5,6 @@ use pgleap_proto::fleet::OperationStatus;
 use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::states::OperationState;
 
-/// The checkbox for `--accept-warnings`. The others are values of `--accept`.
-pub(super) const WARNINGS: &str = "warnings";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Start,
@@ -164,15 +161,6 @@ pub(super) fn situation(status: &OperationStatus) -> String {
     )
 }
 
-/// The flags that a refusal names: `--accept NAME,NAME`, `--accept-warnings`.
-pub(super) fn acceptable(refusal: &str) -> impl Iterator<Item = &str> {
-    let names = refusal.split("--accept").skip(1).filter_map(|rest| {
-        rest.get(1..)?.split(|c: char| !c.is_alphanumeric() && !"-_.:@,".contains(c)).next()
-    });
-    let names = names.flat_map(|list| list.split(','));
-    names.map(|name| name.trim_end_matches(['.', ':'])).filter(|name| !name.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
     use pgleap_proto::Next;
@@ -201,15 +189,5 @@ mod tests {
         assert_eq!(offered("queued", Next::run(Subcommand::Proceed, "rollout-7")), []);
         let cancel = Next::run(Subcommand::Cancel, "shop").remark("never: pgleap finish shop");
         assert_eq!(offered("stopped", cancel), [Action::Cancel]);
-    }
-
-    #[test]
-    fn consents_are_the_flags_that_a_refusal_names() {
-        let refusal = "with --accept no-archive. Or start with --accept-warnings.";
-        assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["no-archive", WARNINGS]);
-        let refusal = "(--accept ddl:public.t_1@0a1b2c3d) or --accept ddl.";
-        assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["ddl:public.t_1@0a1b2c3d", "ddl"]);
-        let refusal = "\"pgleap reverse shop --accept lag,reads\", or --accept ddl, if needed";
-        assert_eq!(acceptable(refusal).collect::<Vec<_>>(), ["lag", "reads", "ddl"]);
     }
 }

@@ -15,7 +15,7 @@ use pgleap_proto::fleet::{
 use pgleap_proto::traffic::Side;
 use tonic::{Code, Status};
 
-use super::actions::{Action, WARNINGS, is_rehearsing, majors};
+use super::actions::{Action, is_rehearsing, majors};
 use super::login::Visitor;
 use crate::api::Api;
 
@@ -61,7 +61,7 @@ pub(super) async fn perform(
     match action {
         Action::Start => {
             let (accept_warnings, from_rehearsal) =
-                (accept.iter().any(|name| name == WARNINGS), is_rehearsing(status));
+                (accept.iter().any(|name| name == Diagnostic::WARNINGS), is_rehearsing(status));
             api.start(visitor.request(StartRequest {
                 cluster,
                 request_id,

@@ -71,6 +71,12 @@ impl StepError {
         StepError { diagnostic: self.diagnostic.with_hint(redacted(hint)), ..self }
     }
 
+    /// Adds a value of `--accept` that overrides it.
+    #[must_use]
+    pub fn with_accept(self, value: impl Into<String>) -> StepError {
+        StepError { diagnostic: self.diagnostic.with_accept([value]), ..self }
+    }
+
     /// Puts `context: ` before the message, and keeps everything else.
     #[must_use]
     pub fn context(self, context: impl Display) -> StepError {

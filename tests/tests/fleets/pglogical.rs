@@ -416,8 +416,8 @@ async fn resolves_local_write(scenario: &Scenario, writer: Side) -> Result<()> {
     subscriber
         .execute(DATABASE, "SET transaction_read_only = off; DELETE FROM shop.samples WHERE id = -1")
         .await?;
-    let (_, discard) =
-        stopped.evidence.last().and_then(|line| line.split_once(": psql ")).context("no command")?;
+    let discard =
+        stopped.evidence.last().and_then(|line| line.strip_prefix("$ psql ")).context("no command")?;
     let discard = format!("{} {discard}", subscriber.bin_dir.join("psql").display());
     // The agent may be reading the slot.
     eventually(&discard, AGENT_TIMEOUT, || async {

@@ -166,7 +166,7 @@ async fn subscriber_accepts_only_replicated_writes() -> Result<()> {
     ensure!(refused.code != 0 && is_reported, "{}: {}", refused.code, refused.text());
     for function in ["pg_logical_slot_peek_changes", "pg_replication_slot_advance"] {
         let line = stopped.evidence.iter().find(|line| line.contains(function));
-        let (_, command) = line.and_then(|line| line.split_once(": psql ")).context("no command")?;
+        let command = line.and_then(|line| line.strip_prefix("$ psql ")).context("no command")?;
         let command = format!("{} {command}", new.bin_dir.join("psql").display());
         // The agent reads the slot periodically, and no other session can use it meanwhile.
         let text = eventually(&command, DETECTION_TIMEOUT, || async {

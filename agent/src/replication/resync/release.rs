@@ -56,9 +56,10 @@ impl Resync<'_> {
         }
         let Some(error) = first else { return Ok(()) };
         needed.truncate(MAX_NAMED);
-        Err(error
+        let error = error
             .with_detail(format!("With --accept {}, the rows are deleted without a copy.", needed.join(",")))
-            .with_hint("Raise that limit, or save the rows yourself; see docs/deletions.md."))
+            .with_hint("Raise that limit, or save the rows yourself; see docs/deletions.md.");
+        Err(needed.into_iter().fold(error, StepError::with_accept))
     }
 
     /// Releases the stale tables. The task of one that cannot be saved fails. With `accepted`, releases only those.

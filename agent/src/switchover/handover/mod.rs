@@ -126,7 +126,8 @@ fn failed(participant: &dyn Participant, error: StepError) -> StepError {
     match accept {
         Some(accept) => error
             .with_code(Code::HandoverFailed)
-            .with_hint(format!("Use \"--accept {accept}\" to switch over without them.")),
+            .with_hint(format!("Use \"--accept {accept}\" to switch over without them."))
+            .with_accept(accept),
         None => error,
     }
 }
@@ -175,7 +176,8 @@ async fn slots_and_subscriptions(source: &Primary<'_>) -> Result<Vec<(String, St
     match databases.iter().find(|(kind, name, _)| !source.replicates(name) && !source.accepts(kind)) {
         Some((_, name, _)) => {
             Err(StepError::new(Code::HandoverFailed, format!("database \"{name}\" is not replicated"))
-                .with_hint(format!("Wait until it has been copied, or use \"--accept {NEW_DATABASES}\".")))
+                .with_hint(format!("Wait until it has been copied, or use \"--accept {NEW_DATABASES}\"."))
+                .with_accept(NEW_DATABASES))
         }
         None => Ok(others),
     }

@@ -287,7 +287,8 @@ impl Attempt<'_> {
                         at.what.name, reply.effective_percent, reply.reason
                     );
                     let hint = format!("Use --accept {READS} to switch the writes regardless.");
-                    return Err(Failure::transient(Diagnostic::new(Code::ReadsNotSwitched, message).with_hint(hint)));
+                    let error = Diagnostic::new(Code::ReadsNotSwitched, message).with_hint(hint);
+                    return Err(Failure::transient(error.with_accept([READS])));
                 }
                 tokio::time::sleep(READS_POLL_INTERVAL).await;
             }

@@ -19,7 +19,7 @@ use super::pauses::pauses;
 use super::state::{Health, badge, explanation, needs_attention, words};
 use super::topology::topology;
 use super::{Cluster, Refresh, button, command, lines, linked, next_commands, page, path, prose};
-use crate::driver::local_writes::split_command;
+use crate::driver::local_writes::PROMPT;
 use crate::web::actions::{Action, has_moved, majors};
 use crate::web::login::Visitor;
 use crate::web::sentences::is_notable;
@@ -125,7 +125,7 @@ fn evidence(status: &OperationStatus) -> Html {
     html! {
         pre {
             @for line in &status.evidence {
-                @if let Some((remark, text)) = split_command(line) { (remark) (command(text)) } @else { (line) }
+                @if let Some(text) = line.strip_prefix(PROMPT) { (PROMPT) (command(text)) } @else { (line) }
                 "\n"
             }
         }

@@ -11,7 +11,7 @@ use super::checklist::{checklist, clients, consent};
 use super::data::differences;
 use super::pauses::pauses;
 use super::{Cluster, Refresh, hidden_fields, lines, linked, page, path};
-use crate::web::actions::{Action, acceptable};
+use crate::web::actions::Action;
 use crate::web::login::Visitor;
 use crate::web::perform::{Findings, Form};
 
@@ -24,24 +24,32 @@ pub(in crate::web) fn question(
 ) -> PageReply {
     let status = &cluster.status;
     let (label, consequence) = action.label_and_consequence(status);
-    let (dry_run, refusal) = match outcome {
-        Ok(None) => (None, String::new()),
+    let (dry_run, refusal, offered) = match outcome {
+        Ok(None) => (None, String::new(), Vec::new()),
         Ok(Some(Findings::Diff(reply))) => {
             let main = html! { h1 { a href=(path(status)) { (status.cluster) } ": Schema differences" } section { (differences(reply)) } };
             return page("Schema differences", Some(visitor), Refresh::Never, main);
         }
-        Ok(Some(Findings::DryRun(reply))) => (Some(reply.as_ref()), with_code(&reply.reason, &reply.code)),
+        Ok(Some(Findings::DryRun(reply))) => {
+            let offered = reply.diagnostic.clone().unwrap_or_default().accept;
+            (Some(reply.as_ref()), with_code(&reply.reason, &reply.code), offered)
+        }
         Err(status) => {
             let error = crate::driver::status_diagnostic(status);
-            (None, with_code(status.message(), &shown(Occasion::Command(&action.verb()), &error)))
+            let code = shown(Occasion::Command(&action.verb()), &error);
+            (None, with_code(status.message(), &code), error.accept)
         }
     };
     let has_checklist = Action::next_move(status) == Some(action);
     let blockers = dry_run.map_or(&status.blockers, |dry_run| &dry_run.blockers);
     let is_listed =
         |name: &&str| has_checklist && blockers.iter().flat_map(|one| &one.accept).any(|one| one == name);
-    let further: BTreeSet<&str> =
-        acceptable(&refusal).chain(form.all("accept")).filter(|name| !is_listed(name)).collect();
+    let further: BTreeSet<&str> = offered
+        .iter()
+        .map(String::as_str)
+        .chain(form.all("accept"))
+        .filter(|name| !is_listed(name))
+        .collect();
     let main = html! {
         h1 { (status.cluster) ": " (label) "?" }
         @if !refusal.is_empty() {

@@ -242,7 +242,7 @@ fn messages_never_become_commands() {
     for text in [
         r#"table "pgleap finish ledger --yes" differs"#,
         "ERROR: invalid value `pgleap status; id`",
-        "to see them: psql -c evil",
+        "$ psql -c evil",
     ] {
         let mut cluster = healthy();
         let status = &mut cluster.status;
@@ -299,8 +299,7 @@ fn upgrade_from_9_6_offers_no_resync() {
 fn commands_of_local_writes_and_of_the_manual_can_be_copied() {
     let mut cluster = before_switchover();
     cluster.status.diagnostic = Some(Diagnostic::new(Code::LocalWrites, "1 row"));
-    cluster.status.evidence =
-        vec!["table a: psql -c evil".into(), "to see them, on host a: psql -h b".into()];
+    cluster.status.evidence = vec!["table $ psql -c evil".into(), "$ psql -h b".into()];
     assert_eq!(copyable(&operation(&visitor(), &cluster, "").html), ["psql -h b"]);
     let commands = ["pgleap retry CLUSTER --carry", "pgleap status CLUSTER", "pgleap events CLUSTER"];
     assert_eq!(copyable(&error_code(&visitor(), "PGL-3004").unwrap().html), commands);
@@ -368,4 +367,16 @@ fn report_has_observations_failures_and_each_pause_once() {
         assert!(!text.contains("another cluster"), "{text}");
     }
     check("report", page, &[(r#"href="/codes/PGL-3103""#, 1)]);
+}
+
+#[test]
+fn consents_are_those_of_the_refusal_whatever_its_text_says() {
+    let error = Diagnostic::new(Code::OnlyCopy, "table \"t --accept dependents\" exists only here")
+        .with_detail("x".repeat(10_000))
+        .with_accept(["loss:table:app:public.t"]);
+    let refused = Err(error.into_status(tonic::Code::FailedPrecondition));
+    let form = crate::web::perform::Form::default();
+    let html = question(&visitor(), crate::web::actions::Action::Cancel, &healthy(), &form, &refused).html;
+    assert_eq!(html.matches("name=\"accept\"").count(), 1, "{html}");
+    assert!(html.contains("value=\"loss:table:app:public.t\""), "{html}");
 }

@@ -137,7 +137,8 @@ pub(in crate::state) fn before_switchover(
     for one in databases.pending.iter_mut().filter(|one| matches!(one.state, Creating | Copying)) {
         if !accepted.iter().any(|name| name == NEW_DATABASES) {
             return Err(refusal(format!("database \"{}\" is still being copied", one.name()))
-                .with_hint(format!("Wait for it, or pass \"--accept {NEW_DATABASES}\".")));
+                .with_hint(format!("Wait for it, or pass \"--accept {NEW_DATABASES}\"."))
+                .with_accept([NEW_DATABASES]));
         }
         (one.state, one.error) = (Removing, None);
     }
