@@ -18,6 +18,12 @@
         tasks_from: refuse_part.yml
       when: coordinator_operation_hosts | length > 0
 
+    - name: Refuse to have clients disconnected
+      ansible.builtin.include_role:
+        name: pgleap.pgleap.coordinator
+        tasks_from: refuse_disconnects.yml
+      when: coordinator_operation_hosts | length > 0 and not upgrade_health_checks_paused | default(false) | bool
+
     - name: Select the hosts of operations
       ansible.builtin.group_by:
         key: pgleap_in_operation_{{ agent_host | default(inventory_hostname) in coordinator_operation_hosts }}

@@ -3,6 +3,7 @@
 //! Verifies that:
 //! - during a switchover or a finish it refuses and changes nothing;
 //! - so it does for only some of the operation's hosts, and so does `install` with the new packages;
+//! - so it does if a load balancer might disconnect clients while an agent restarts;
 //! - no transaction fails during the update, or in the switchover, rollback and finish after it;
 //! - the release's command line works throughout;
 //! - a second run changes nothing;
@@ -30,7 +31,9 @@ const AGENT_FAILPOINTS: &str = "/var/lib/pgleap/agent";
 #[tokio::test(flavor = "multi_thread")]
 async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     let Some(hosts) = &boot(&HOSTS).await? else { return Ok(()) };
-    let inventory = &Inventory::write(hosts, &HOSTS, |_| AgentVars::default())?;
+    let settings = "health_listen = '0.0.0.0:8009'";
+    let agent = |_: &_| AgentVars { settings: settings.to_owned(), ..AgentVars::default() };
+    let inventory = &Inventory::write(hosts, &HOSTS, agent)?;
     let (operator, load) = ready_with_the_release(hosts, inventory).await?;
 
     let armed = format!("{COORDINATOR_FAILPOINTS}/switchover.armed.hold");
@@ -41,6 +44,11 @@ async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     until_switched(&operator).await?;
     operator.pgleap(&["reverse", "ledger"])?;
 
+    let direct = connect(&login(hosts, "h1", 5432)).await?;
+    until_direct_clients(&operator, true).await?;
+    refuses(hosts, inventory.play(hosts, "upgrade", 1, &[]), "disable health").await?;
+    drop(direct);
+    until_direct_clients(&operator, false).await?;
     refuses(hosts, inventory.play(hosts, "install", 1, &[]), "playbook upgrade").await?;
     refuses(hosts, inventory.play(hosts, "upgrade", 1, &["--limit", "h1,h2"]), "leaves out h3").await?;
     upgrade(hosts, inventory, 1).await?;
@@ -96,6 +104,7 @@ async fn pooler_follows_a_failover_in_the_middle_of_the_update() -> Result<()> {
     let Some(hosts) = &boot(&HOSTS).await? else { return Ok(()) };
     let inventory = &Inventory::write(hosts, &["h1"], |_| AgentVars::default())?;
     let (operator, load) = ready_with_the_release(hosts, inventory).await?;
+    refuses(hosts, inventory.play(hosts, "install", 1, &["--limit", "h2"]), "playbook upgrade").await?;
     operator.pgleap(&["switchover", "ledger"])?;
     let coordinator = DelayedStop::of(hosts, "h1", "pgleap-coordinator")?;
 
@@ -167,6 +176,14 @@ async fn refuses(hosts: &Hosts, play: impl Future<Output = Result<Recap>>, reaso
     Ok(())
 }
 
+async fn until_direct_clients(operator: &Operator<'_>, are_expected: bool) -> Result<()> {
+    eventually("the status to follow the direct clients", STAGE_TIMEOUT, async || {
+        let blockers = operator.operation()?["blockers"].to_string();
+        Ok((blockers.contains("direct-clients") == are_expected).then_some(()))
+    })
+    .await
+}
+
 async fn until_switched(operator: &Operator<'_>) -> Result<()> {
     eventually("the end of the switchover", STAGE_TIMEOUT, async || {
         let traffic = &operator.operation()?["traffic"];
@@ -183,7 +200,7 @@ async fn commit_more(load: &Ledger) -> Result<()> {
 
 async fn verify(hosts: &Hosts, primary: &str, record: &Record) -> Result<()> {
     ledger::verify(record, |_| login(hosts, primary, 5432)).await?.require("the new primary")?;
-    println!("{} commits, each exactly once", record.acknowledged());
+    println!("{} commits, each exactly once; longest gap {:?}", record.acknowledged(), record.longest_gap());
     Ok(())
 }
 

@@ -41,6 +41,39 @@
         get_checksum: false
       register: agent_copy
 
+    - name: Find a running agent
+      ansible.builtin.systemd_service:
+        name: pgleap-agent.service
+      register: agent_unit
+      when: agent_package_handlers | length > 0
+
+    - name: Refuse to update it alone during an operation
+      when:
+        - agent_unit is not skipped and agent_unit.status.ActiveState == 'active'
+        - agent_copy.stat.exists
+        - groups.pgleap_coordinators | default([]) | length > 0
+      block:
+        - name: Compare the versions (Debian)
+          ansible.builtin.apt:
+            deb: "{{ agent_package_on_host }}"
+          check_mode: true
+          when: ansible_facts.os_family == 'Debian'
+          register: agent_other_deb
+
+        - name: Compare the versions (RHEL)
+          ansible.builtin.dnf:
+            name: "{{ agent_package_on_host }}"
+            disable_gpg_check: true
+          check_mode: true
+          when: ansible_facts.os_family == 'RedHat'
+          register: agent_other_rpm
+
+        - name: Ask the coordinators
+          ansible.builtin.include_role:
+            name: pgleap.pgleap.coordinator
+            tasks_from: refuse_operation.yml
+          when: agent_other_deb is changed or agent_other_rpm is changed # noqa: no-handler
+
     - name: Install the package (Debian)
       ansible.builtin.apt:
         deb: "{{ agent_package_on_host }}"

@@ -41,6 +41,36 @@
         get_checksum: false
       register: coordinator_copy
 
+    - name: Find a running coordinator
+      ansible.builtin.systemd_service:
+        name: pgleap-coordinator.service
+      register: coordinator_unit
+      when: coordinator_package_handlers | length > 0
+
+    - name: Refuse to update it alone during an operation
+      when:
+        - coordinator_unit is not skipped and coordinator_unit.status.ActiveState == 'active'
+        - coordinator_copy.stat.exists
+      block:
+        - name: Compare the versions (Debian)
+          ansible.builtin.apt:
+            deb: "{{ coordinator_package_on_host }}"
+          check_mode: true
+          when: ansible_facts.os_family == 'Debian'
+          register: coordinator_other_deb
+
+        - name: Compare the versions (RHEL)
+          ansible.builtin.dnf:
+            name: "{{ coordinator_package_on_host }}"
+            disable_gpg_check: true
+          check_mode: true
+          when: ansible_facts.os_family == 'RedHat'
+          register: coordinator_other_rpm
+
+        - name: Ask the coordinators
+          ansible.builtin.include_tasks: refuse_operation.yml
+          when: coordinator_other_deb is changed or coordinator_other_rpm is changed # noqa: no-handler
+
     - name: Install the package (Debian)
       ansible.builtin.apt:
         deb: "{{ coordinator_package_on_host }}"
