@@ -63,7 +63,7 @@ pub(super) fn evaluate(operation: &Operation, inputs: &Inputs<'_>) -> Vec<Findin
     let names =
         &Vec::from_iter(names.iter().copied().filter(|name| *name != "patroni" || !operation.plan.borrows()));
     let health = Health { operation, servers: servers(inputs), facts: inputs.facts, traffic: inputs.traffic };
-    let mut findings = vec![operation_finding(operation)];
+    let mut findings = vec![operation_finding(operation, !inputs.facts.mismatches.is_empty())];
     for (check, issues) in [
         (NODES, health.nodes()),
         (SLOTS, health.slots()),
@@ -93,10 +93,11 @@ fn finding(
     Finding { check, severity: severity.into(), subject, message, why, cure: hint, ..Finding::default() }
 }
 
-fn operation_finding(operation: &Operation) -> Finding {
+fn operation_finding(operation: &Operation, is_mixed: bool) -> Finding {
     let (plan, writer) = (&operation.plan, operation.traffic.writer);
     let (severity, state) = match &operation.status {
         Status::Stopped(stop) => (Severity::Error, format!("has stopped: {}", stop.reason)),
+        _ if is_mixed => (Severity::Note, "is waiting for an update of pgleap".to_owned()),
         Status::Ready if writer == Side::Old => (Severity::Note, "is ready for switchover".to_owned()),
         Status::Ready => (Severity::Note, "is ready for finish or rollback".to_owned()),
         _ => {
@@ -110,11 +111,12 @@ fn operation_finding(operation: &Operation) -> Finding {
         PgVersion(plan.old_major),
         plan.new_major
     );
-    finding(
-        OPERATION,
-        (severity, format!("cluster {}", plan.cluster), message),
-        next::of(operation).to_string(),
-    )
+    let hint = if is_mixed {
+        "Run the playbook \"upgrade\"; see docs/install.md.".to_owned()
+    } else {
+        next::of(operation).to_string()
+    };
+    finding(OPERATION, (severity, format!("cluster {}", plan.cluster), message), hint)
 }
 
 /// Each running node's server, by the node's name.

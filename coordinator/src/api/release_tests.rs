@@ -69,7 +69,8 @@ async fn no_command_takes_an_agent_of_another_release_for_a_lost_server() {
         assert!(error.as_ref().is_some_and(|error| error.is(Code::AgentTooOld)), "{command}: {error:?}");
     }
     let findings = check(&mut client).await;
-    assert!(findings.iter().any(|one| one.check == "operation"), "the rest is hidden: {findings:#?}");
+    let own = findings.iter().find(|one| one.check == "operation").expect("the other findings");
+    assert!(!own.message.contains("switchover") && !own.cure.contains("switchover"), "{own:#?}");
     assert_eq!(errors_about("db1", findings), [mismatch_of("db1")]);
     serving.stop().await;
 }
