@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pgleap_proto::Diagnostic;
+use pgleap_system::text_file;
 use serde::Deserialize;
 
-use super::{Connection, Failure, text_file};
+use super::{Connection, Failure};
 use pgleap_core::fleet::nearest;
 
 /// The context that `pgleap local setup` provides. It is the default unless there is another one.

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use pgleap_proto::fleet::{ApplyFleetRequest, ShowFleetRequest};
 use pgleap_proto::{Code, Diagnostic};
+use pgleap_system::text_file;
 
 use super::client::request_id;
 use super::import::Import;
 use super::output::{Out, Tone};
-use super::{Connection, Failure, Outcome, text_file};
+use super::{Connection, Failure, Outcome};
 use pgleap_core::fleet::{diff, parse, parse_new};
 
 #[derive(Debug, Args)]

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use pgleap_common::patroni::{Access, Address, Cluster, Rest, Status};
 use pgleap_proto::{Code, Diagnostic};
+use pgleap_system::text_file;
 use serde_json::Value;
 
 use super::output::Out;
-use super::{Failure, Outcome, import_postgres, import_rds, remote, text_file};
+use super::{Failure, Outcome, import_postgres, import_rds, remote};
 use pgleap_core::patroni::{Config, ImportedCluster, SameHosts, Sources, discover, toml_with};
 
 /// Environment variable that holds the password of the REST API.

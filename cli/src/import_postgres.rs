@@ -12,9 +12,7 @@ use pgleap_core::patroni::{ImportedCluster, ImportedMember};
 
 /// Whether the source is a connection string of PostgreSQL.
 pub(super) fn is_connection_string(source: &str) -> bool {
-    let head = source.split("://").next().unwrap_or_default();
-    matches!(head, "postgres" | "postgresql") && head != source
-        || !source.contains("://") && source.contains('=')
+    pgleap_common::conninfo::uri_body(source).is_some() || !source.contains("://") && source.contains('=')
 }
 
 const SERVER_INFO_SQL: &str = "SELECT json_build_object('version', current_setting('server_version_num')::int, \

@@ -7,9 +7,10 @@ use clap::Args;
 use pgleap_proto::agent::{DdlAction, DdlStatement};
 use pgleap_proto::fleet::DdlRequest;
 use pgleap_proto::{Code, Diagnostic};
+use pgleap_system::text_file;
 
 use super::output::Out;
-use super::{Connection, Failure, Outcome, text_file};
+use super::{Connection, Failure, Outcome};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_FAILURES: u32 = 60;

@@ -6,9 +6,10 @@ use clap::Args;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::units::count;
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest, StatementComparison};
+use pgleap_system::text_file;
 
 use super::output::{Out, Tone};
-use super::{Connection, Failure, Outcome, format, text_file};
+use super::{Connection, Failure, Outcome, format};
 
 /// Statements are truncated to this many characters, except in JSON.
 const MAX_STATEMENT_CHARS: usize = 200;

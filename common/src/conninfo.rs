@@ -20,9 +20,17 @@ pub fn unescaped(text: &str, is_end: fn(char) -> bool) -> (String, Option<&str>)
     (value, None)
 }
 
+/// What follows the scheme of a URI, also as JDBC (`jdbc:postgresql://`) and SQLAlchemy (`postgresql+psycopg2://`)
+/// write it.
+pub fn uri_body(text: &str) -> Option<&str> {
+    let (scheme, body) = text.trim().split_once("://")?;
+    let scheme = scheme.strip_prefix("jdbc:").unwrap_or(scheme);
+    matches!(scheme.split('+').next(), Some("postgres" | "postgresql")).then_some(body)
+}
+
 /// Parses either form. `None`: the text is malformed.
 pub fn parse(mut text: &str) -> Option<Values> {
-    if let Some(uri) = text.strip_prefix("postgresql://").or(text.strip_prefix("postgres://")) {
+    if let Some(uri) = uri_body(text) {
         return parse_uri(uri);
     }
     let mut values = Values::new();
@@ -43,9 +51,16 @@ fn parse_uri(uri: &str) -> Option<Values> {
     fn split(text: &str, at: char) -> (&str, &str) {
         text.split_once(at).unwrap_or((text, ""))
     }
+    let is_port = |parts: Option<(&str, &str)>| {
+        parts.is_none_or(|(_, port)| port.ends_with(']') || port.bytes().all(|byte| byte.is_ascii_digit()))
+    };
     let (login, rest) = uri.split_once('@').filter(|(login, _)| !login.contains('/')).unwrap_or(("", uri));
     let ((user, password), (rest, query)) = (split(login, ':'), split(rest, '?'));
     let (places, database) = split(rest, '/');
+    // A password has an unescaped / or @. Errors would print parts of it as names.
+    if rest.contains('@') || login.is_empty() && query.contains('@') && !is_port(places.rsplit_once(':')) {
+        return None;
+    }
     let (hosts, ports): (Vec<&str>, Vec<&str>) = places
         .split(',')
         .map(|place| match place.strip_prefix('[') {
@@ -88,5 +103,17 @@ mod tests {
         {
             assert_eq!(parse(malformed), None, "{malformed}");
         }
+    }
+
+    #[test]
+    fn uris_of_other_drivers_are_read_and_no_password_becomes_a_name() {
+        let plain = parse("postgresql://app:p%40ss@db1:5433/shop").unwrap();
+        for scheme in [" postgres", "jdbc:postgresql", "postgresql+psycopg2"] {
+            assert_eq!(parse(&format!("{scheme}://app:p%40ss@db1:5433/shop\n")).as_ref(), Some(&plain));
+        }
+        for password in ["se/cret", "se@cret", "123/cret", "s@e/cret", "se/c?r=et"] {
+            assert_eq!(parse(&format!("postgresql://app:{password}@db1/shop")), None, "{password}");
+        }
+        assert_eq!(parse("postgresql://db1:5433/shop?user=a@b").unwrap()["user"], "a@b");
     }
 }

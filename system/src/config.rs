@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 
+use pgleap_proto::Diagnostic;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Result as StepResult, StepError};
@@ -255,16 +256,8 @@ impl HookConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file could not be read.
-    #[error(
-        "could not read file \"{path}\": {source}. Specify the file with --config; \"pgleap-agent run --help\" \
-                 describes its contents."
-    )]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        source: std::io::Error,
-    },
+    #[error("{0}")]
+    Read(Diagnostic),
     /// The content is wrong. The message has line and column.
     #[error("invalid configuration file \"{path}\": {message}")]
     Invalid {
@@ -297,8 +290,8 @@ impl AgentConfig {
 
     /// Reads and validates the file.
     pub fn load(path: &Path) -> Result<AgentConfig, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+        let hint = "Specify the file with --config; \"pgleap-agent run --help\" describes its contents.";
+        let text = crate::text_file::read(path).map_err(|error| ConfigError::Read(error.with_hint(hint)))?;
         let invalid = |message: String| ConfigError::Invalid { path: path.to_owned(), message };
         let config: AgentConfig = toml::from_str(&text).map_err(|e| invalid(e.to_string()))?;
         config.validate().map_err(invalid)?;

@@ -14,4 +14,5 @@ pub mod peer_client;
 pub mod processes;
 pub mod program;
 pub mod report;
+pub mod text_file;
 pub mod wait;

@@ -16,13 +16,14 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::literal;
 use pgleap_proto::Diagnostic;
 use pgleap_proto::fleet::{ApplyFleetRequest, AuditRequest, ReportRequest, ShowFleetRequest, StatusRequest};
+use pgleap_system::text_file;
 use pgleap_system::wait::Wait;
 use serde::{Deserialize, Serialize};
 
 use crate::client::request_id;
 use crate::context::{config_dir, home};
 use crate::output::Out;
-use crate::{Connection, Failure, import_postgres, text_file};
+use crate::{Connection, Failure, import_postgres};
 pub(crate) use files::configured_ports;
 use server::Server;
 

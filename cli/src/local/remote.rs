@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pgleap_postgres::libpq::Parameters;
+use pgleap_system::text_file;
 
 use super::files::{LOOPBACK, configured_ports, free_address};
 use super::{Installation, Result, Setup, failed, refusal, user};
 use crate::context::home;
 use crate::output::Out;
 use crate::remote::{Host, Server, Target, copy, fleet_file};
-use crate::text_file;
 
 const ROLE_PASSWORDS: &str = "role-passwords";
 const SOURCE_CA: &str = "source-ca.crt";

@@ -42,7 +42,8 @@ impl Parameters {
 
     /// Parses a connection string or URI, and adds what the service and the environment specify.
     pub fn resolve(text: &str) -> Result<Parameters, String> {
-        let mut values = parse(text).ok_or("the connection string is malformed")?;
+        let mut values =
+            parse(text).ok_or("the connection string is malformed; in a URI, write / as %2F and @ as %40")?;
         if let Some(name) = values.get("service").cloned().or_else(|| std::env::var("PGSERVICE").ok()) {
             values = service(&name)?.into_iter().chain(values).collect();
         }

@@ -22,7 +22,8 @@ fn each_mistake_is_one_fault_that_quotes_no_password() {
     let local = "[[cluster.old.node]]\nname = \"o2\"\nhost = \"ops1\"\ndata_dir = \"/srv/15\"\n[cluster.new]";
     for (from, to, key, text) in [
         ("pgleap@", "pgleap:hunter2@", "old.node.connection", "contains a password"),
-        ("pgleap@", "pgleap:hunter2/x@", "old.node.connection", "port is invalid"),
+        ("pgleap@", "pgleap:hunter2/x@", "old.node.connection", "malformed"),
+        ("host=new", "host=new port=x", "new.node.connection", "port is invalid"),
         ("user=pgleap", "user=pgleap password=hunter2", "new.node.connection", "contains a password"),
         ("user=pgleap", "user=pgleap hunter2", "new.node.connection", "malformed"),
         ("user=pgleap", "user=pgleap sslpassword=hunter2", "new.node.connection", "unsupported"),

@@ -5,19 +5,18 @@ use std::path::Path;
 use encoding_rs::{Encoding, UTF_8};
 use pgleap_proto::Diagnostic;
 
-use super::Failure;
-
 /// Reads a file in UTF-8, or in UTF-16 with a byte order mark, as Windows saves it. Comment lines may have any
 /// encoding.
-pub(super) fn read(path: &Path) -> Result<String, Failure> {
+pub fn read(path: &Path) -> Result<String, Diagnostic> {
     let bytes = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
     decode(&bytes).map_err(|line| {
         let error = Diagnostic::unspecified(format!("{}:{line}: invalid UTF-8", path.display()));
-        error.with_hint("Save the file with encoding UTF-8.").into()
+        error.with_hint("Save the file with encoding UTF-8.")
     })
 }
 
-pub(super) fn unreadable(path: &Path, error: &std::io::Error) -> Diagnostic {
+/// The error for a file that cannot be read.
+pub fn unreadable(path: &Path, error: &std::io::Error) -> Diagnostic {
     Diagnostic::unspecified(format!("could not read file \"{}\": {error}", path.display()))
 }
 
