@@ -94,6 +94,22 @@ pub async fn has_triggers_to_mute(session: &Session) -> Result<bool> {
     Ok(session.fetch_one(sql, &[]).await.with_context(|| "could not list the muted triggers")?.get(0))
 }
 
+/// Notes the modes of the users' `ALWAYS` and `REPLICA` triggers, so that [`mute_triggers`] covers those too that no
+/// replicated DDL has set. Returns whether there are any.
+pub async fn note_triggers(session: &Session, schema: &str) -> Result<bool> {
+    if installed(session, schema).await? != Installed::Current {
+        return Ok(false);
+    }
+    let sql = format!(
+        "SELECT {}.note_triggers(array_agg(oid), true) FROM pg_trigger \
+         WHERE NOT tgisinternal AND tgenabled IN ('A', 'R') AND NOT {} HAVING count(*) > 0",
+        ident(schema),
+        crate::is_pgleaps_trigger!()
+    );
+    let noted = session.execute(&sql, &[]).await;
+    Ok(noted.with_context(|| "could not note the modes of ALWAYS and REPLICA triggers")? > 0)
+}
+
 /// See [`ddl::mute_triggers`].
 pub async fn mute_triggers(session: &Session, schema: &str, is_muted: bool) -> Result<()> {
     if !has_triggers_to_mute(session).await? {

@@ -14,7 +14,7 @@ use pgleap_host::fence;
 use pgleap_postgres::pglogical;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::subscriptions::{self, Add, Refresh, Subscription};
-use pgleap_postgres::{relations, subscription_owner, upstream};
+use pgleap_postgres::{ddl, relations, subscription_owner, upstream};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
@@ -178,11 +178,28 @@ impl SubscribeStep {
                 let (session, login) = (sql::connect(self.node()?, &slot.database).await?, self.publisher()?);
                 subscriptions::remote::check_reaches(&session, login, &slot.database, &self.0.publication)
                     .await?;
+            } else if !self.node()?.pglogical {
+                self.mute_triggers(slot).await?;
             }
             self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
         }
         cx.report.progress(total, total, "databases", "");
         Ok(())
+    }
+
+    /// What a trigger writes on the publisher is replicated, so it must not fire here again. The old cluster's
+    /// triggers are only noted, because it is the publisher until a switchover.
+    async fn mute_triggers(&self, slot: &DatabaseSlot) -> Result<()> {
+        let schema = statements::schema_of(&self.0.subscription);
+        let session = sql::connect(self.node()?, &slot.database).await?;
+        // The subscription commits later, so no standby can have it without this.
+        let begin = "BEGIN; SET LOCAL synchronous_commit = local; SET LOCAL statement_timeout = '60s'";
+        session.batch_execute(begin).await.with_context(|| "could not set timeouts")?;
+        let is_forward = schema == self.0.subscription;
+        if ddl::note_triggers(&session, schema).await? && is_forward {
+            ddl::mute_triggers(&session, schema, true).await?;
+        }
+        session.batch_execute("COMMIT").await.with_context(|| "could not mute the triggers")
     }
 
     pub(crate) async fn subscribe(
