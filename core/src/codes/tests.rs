@@ -114,10 +114,12 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 29] = [
+const INFORMATIONAL_CHECKS: [&str; 31] = [
     "apply-privileges",
     "archiving",
+    "authentication",
     "certificates",
+    "cluster-managers",
     "collations",
     "connections",
     "copy-forecast",

@@ -1,9 +1,9 @@
 //! What pg_upgrade's own check would reject only after the new nodes have been seeded, indexes that some minor
-//! versions damage, and tables at which some versions stop applying. There is one query for each;
+//! versions damage, tables at which some versions stop applying, and harmful settings. There is one query for each;
 //! the coordinator knows between which versions it matters.
 
 use pgleap_proto::agent::Refusal;
-use pgleap_system::error::Result;
+use pgleap_system::error::{Result, WithContext};
 
 use super::database::names;
 use crate::sql::Session;
@@ -31,7 +31,15 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 15] = [
+const QUERIES: [Query; 16] = [
+    Query {
+        name: "session-libraries",
+        below: u32::MAX,
+        sql: "SELECT DISTINCT substr(setting, strpos(setting, '=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+              WHERE setting ~ '^session_preload_libraries='
+                AND (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolcanlogin))
+                AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
+    },
     Query { name: "owner-privileges", below: u32::MAX, sql: crate::hazards::OWNERS_WITHOUT_PRIVILEGES },
     Query {
         name: "hash-indexes",
@@ -135,10 +143,56 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
     },
 ];
 
+/// About the configuration files, which only a superuser may read, from version 10 on.
+const FILE_QUERIES: [Query; 3] = [
+    // Where an earlier rule treats a superuser differently, and so does not cover a new one.
+    Query {
+        name: "trust-rules",
+        below: u32::MAX,
+        sql: "WITH rules AS (SELECT *, row_number() OVER () AS place FROM pg_hba_file_rules WHERE type <> 'local')
+              SELECT 'line ' || line_number FROM rules t
+              WHERE auth_method = 'trust' AND database <> '{replication}'
+                AND EXISTS (SELECT FROM unnest(user_name) AS u
+                  WHERE CASE WHEN u ~ '^/' THEN 'pgleap_0123ab_r' ~ substr(u, 2) ELSE u = 'all' END)
+                AND EXISTS (SELECT FROM rules e
+                  WHERE e.place < t.place AND e.auth_method <> 'trust' AND e.database <> '{replication}'
+                    AND EXISTS (SELECT FROM unnest(e.user_name) AS u, pg_roles r WHERE rolsuper AND rolcanlogin
+                      AND (u = rolname OR u = '+' || rolname
+                        OR u IN (SELECT '+' || pg_get_userbyid(roleid) FROM pg_auth_members WHERE member = r.oid)))
+                    AND CASE WHEN e.netmask IS NULL OR t.netmask IS NULL THEN true
+                      WHEN family(e.netmask::inet) <> family(t.netmask::inet) THEN false
+                      ELSE (e.address::inet & e.netmask::inet & t.netmask::inet)
+                        = (t.address::inet & e.netmask::inet & t.netmask::inet) END)
+              ORDER BY place",
+    },
+    Query {
+        name: "radius-rules",
+        below: 19,
+        sql: "SELECT 'line ' || line_number FROM pg_hba_file_rules WHERE auth_method = 'radius'",
+    },
+    // pg_settings has only the session's own value.
+    Query {
+        name: "nonstandard-strings",
+        below: 19,
+        sql: "SELECT format('%s line %s', sourcefile, sourceline) FROM pg_file_settings
+              WHERE CASE WHEN lower(name) = 'standard_conforming_strings' AND applied THEN NOT setting::boolean END
+              UNION ALL
+              SELECT concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
+              FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) AS setting
+              WHERE CASE WHEN setting ~ '^standard_conforming_strings=' THEN NOT split_part(setting, '=', 2)::boolean END",
+    },
+];
+
+const READS_FILES: &str = "SELECT current_setting('is_superuser')::boolean \
+    AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn)";
+
 /// Runs all queries that apply to this major version, in one database. Returns those that found something.
 pub(super) async fn find(session: &Session, major: u32) -> Result<Vec<Refusal>> {
     let mut refusals = Vec::new();
-    for question in QUERIES.iter().filter(|question| major < question.below) {
+    let row = session.query_one(READS_FILES, &[]).await.with_context(|| "could not read the role")?;
+    let reads_files = row.get(0) && !session.version().needs_pglogical();
+    let questions = QUERIES.iter().chain(FILE_QUERIES.iter().filter(|_| reads_files));
+    for question in questions.filter(|question| major < question.below) {
         let items = names(session, question.sql).await?;
         if !items.is_empty() {
             refusals.push(Refusal { question: question.name.to_owned(), items });

@@ -2,7 +2,7 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 
-use super::{Check, Method, Problem, Verdict, View, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, answer, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "apply-privileges",
@@ -27,21 +27,16 @@ fn owners_without_privileges(view: &View<'_>) -> Verdict {
     }
     in_databases(
         view,
-        |db| {
-            db.refusals
-                .iter()
-                .find(|found| found.question == "owner-privileges")
-                .map_or(&[], |found| &found.items)
-        },
+        |db| answer(db, "owner-privileges"),
         |subject, tables| {
             let message = format!(
                 "a change for which the table's owner lacks the privilege will stop replication: {}",
                 few(tables)
             );
-            Problem::warning(
+            Problem::error(
                 subject,
                 message,
-                "GRANT ALL ON TABLE ... TO the owner until the operation is finished.",
+                "GRANT ALL ON TABLE ... TO the owner until the operation is finished. If no role makes such changes, add a [[cluster.waiver]] for this check.",
             )
         },
     )
@@ -86,14 +81,14 @@ fn code_of_users(view: &View<'_>) -> Verdict {
 mod tests {
     use crate::check::testing::healthy;
     use pgleap_proto::agent::Refusal;
-    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
+    use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
     fn owner_without_a_privilege_is_named() {
         let mut case = healthy();
         let items = vec!["public.t (owner app lacks DELETE)".into()];
         case.database("app").refusals.push(Refusal { question: "owner-privileges".into(), items });
-        case.expect("apply-privileges", Warning, "will stop replication: public.t");
+        case.expect("apply-privileges", Error, "will stop replication: public.t");
     }
 
     #[test]

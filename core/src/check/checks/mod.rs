@@ -13,10 +13,12 @@ mod application_names;
 mod apply_privileges;
 mod archiving;
 mod attribute_options;
+mod authentication;
 mod binaries;
 mod borrowing;
 mod certificates;
 mod checksums;
+mod cluster_managers;
 mod collations;
 mod column_types;
 mod connections;
@@ -95,7 +97,8 @@ pub use archiving::archives_nothing;
 pub use files::needed as files_needed;
 
 /// The checks whose errors a waiver accepts: they report a risk, and not a certain failure.
-pub(super) const WAIVABLE_ERRORS: [&str; 1] = [untested_major::CHECK.name];
+pub(super) const WAIVABLE_ERRORS: [&str; 3] =
+    [untested_major::CHECK.name, unlogged_references::CHECK.name, apply_privileges::CHECK.name];
 
 /// Every check, in the order in which users want to read them. A problem that makes other checks meaningless
 /// comes first.
@@ -110,6 +113,7 @@ pub static TABLE: &[Check] = &[
     remote::target::CHECK,
     remote::provider_objects::CHECK,
     remote::limits::CHECK,
+    cluster_managers::CHECK,
     patroni::CHECK,
     patroni_members::CHECK,
     patroni_rules::CHECK,
@@ -141,6 +145,7 @@ pub static TABLE: &[Check] = &[
     certificates::CHECK,
     files::CHECK,
     fence::CHECK,
+    authentication::CHECK,
     wal_level::CHECK,
     slots::CHECK,
     failover_slots::CHECK,
@@ -204,6 +209,16 @@ fn number(server: &ServerFacts, name: &str) -> Option<i64> {
 /// The databases of the old primary that will be replicated. None: there is no primary.
 fn databases<'a>(view: &View<'a>) -> Option<Vec<&'a DatabaseFacts>> {
     Some(replicated(view.leader_server()?).collect())
+}
+
+/// What the agent's query with this name has found in a database.
+fn answer<'d>(database: &'d DatabaseFacts, question: &str) -> &'d [String] {
+    database.refusals.iter().find(|found| found.question == question).map_or(&[], |found| &found.items)
+}
+
+/// The same for a query about the whole server, which runs in one of its databases.
+fn server_answer<'s>(server: &'s ServerFacts, question: &str) -> Vec<&'s String> {
+    server.databases.iter().flat_map(|database| answer(database, question)).collect()
 }
 
 /// One problem for each database in which `names` finds something.

@@ -22,7 +22,13 @@ struct Refused {
     hint: &'static str,
 }
 
-const REFUSED: [Refused; 8] = [
+const REFUSED: [Refused; 9] = [
+    Refused {
+        question: "nonstandard-strings",
+        since: 19,
+        what: "standard_conforming_strings = off",
+        hint: "Have the applications write E'...' where a backslash is an escape, and then reset the setting.",
+    },
     Refused {
         question: "oid-tables",
         since: 12,

@@ -2,14 +2,14 @@
 
 use pgleap_common::pg_version::PgVersion;
 
-use super::{Check, Method, Need, Problem, Verdict, View, few, installations, setting};
+use super::{Check, Method, Need, Problem, Verdict, View, few, installations, server_answer, setting};
 
 pub(super) const CHECK: Check = Check {
     name: "preload-libraries",
     methods: Method::ALL,
     needs: &[Need::Agents, Need::OldHosts],
     verifies: "All preloaded libraries are installed for both major versions on every new host.",
-    why: "A server does not start if a preloaded library is missing.",
+    why: "If a preloaded library is missing, the server does not start, or the sessions of a role or database cannot.",
     hint: "Install the packages, or remove the libraries from shared_preload_libraries.",
     run,
 };
@@ -19,7 +19,9 @@ fn run(view: &View<'_>) -> Verdict {
     let lists = ["shared_preload_libraries", "session_preload_libraries"];
     let wanted: Vec<String> = lists
         .iter()
-        .flat_map(|name| setting(server, name).split(','))
+        .map(|name| setting(server, name))
+        .chain(server_answer(server, "session-libraries").into_iter().map(String::as_str))
+        .flat_map(|list| list.split(','))
         .map(|library| {
             library.trim().trim_matches('"').trim_start_matches("$libdir/").trim_end_matches(".so")
         })
@@ -44,7 +46,7 @@ fn run(view: &View<'_>) -> Verdict {
                     format!("{} on host {}", binaries.bin_dir, node.spec.host),
                     format!("preloaded libraries are not installed: {}", few(&missing)),
                     format!(
-                        "Install their packages for PostgreSQL {}, or remove them from shared_preload_libraries.",
+                        "Install their packages for PostgreSQL {}, or remove them from shared_preload_libraries and session_preload_libraries, also of roles and databases (\\drds in psql).",
                         PgVersion::of_number(binaries.version_num)
                     ),
                 ));

@@ -1,5 +1,8 @@
 //! Commits of the old cluster never wait for a new node.
 
+use pgleap_common::quote::ident;
+use pgleap_proto::agent::ServerFacts;
+
 use super::{Check, Method, Need, Problem, Verdict, View, setting};
 
 pub(super) const CHECK: Check = Check {
@@ -7,7 +10,7 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[Need::AgentsToPass],
     verifies: "No new node or subscription matches synchronous_standby_names of the old primary.",
-    why: "New standbys and subscriptions are stopped during the upgrade. If they counted as synchronous standbys, every commit on the old cluster would wait for them.",
+    why: "New standbys and subscriptions are stopped during the upgrade. If they counted as synchronous standbys, every commit on the old cluster would wait for them, or be confirmed although a failover loses it.",
     hint: "List only the old standbys in synchronous_standby_names, by name.",
     run,
 };
@@ -26,17 +29,23 @@ fn run(view: &View<'_>) -> Verdict {
             "Remove it from the setting, or rename the new node.",
         ))
     } else if listed.iter().any(|word| word == "*") {
-        Some(Problem::warning(
+        Some(Problem::error(
             subject,
             format!(
-                "synchronous_standby_names = {names} lets any standby and any subscription count as synchronous"
+                "synchronous_standby_names = {names} lets a subscription confirm commits that no standby has"
             ),
-            "List the old standbys by name until the upgrade is finished.",
+            format!("Replace * by the names of the old standbys{}, and reload.", standby_names(server)),
         ))
     } else {
         None
     };
     Some(problem.into_iter().collect())
+}
+
+/// Those that are connected, as the setting takes them.
+fn standby_names(server: &ServerFacts) -> String {
+    let names = Vec::from_iter(server.standbys.iter().map(|standby| ident(&standby.application_name)));
+    if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
 }
 
 /// The names in `ANY 1 (a, "b")`, `FIRST 2 (a)`, `a, b` or `*`. The result also contains keywords and
@@ -53,7 +62,7 @@ fn words(names: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::{Error, Warning};
+    use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
     fn a_star_or_a_new_node() {
@@ -61,7 +70,7 @@ mod tests {
         case.set(0, "synchronous_standby_names", "FIRST 1 (\"ledger-old-2\")");
         case.expect_none("synchronous");
         case.set(0, "synchronous_standby_names", "*");
-        case.expect("synchronous", Warning, "any standby");
+        case.expect("synchronous", Error, "that no standby has");
         case.set(0, "synchronous_standby_names", "ANY 1 (\"ledger-new-1\", x)");
         case.expect("synchronous", Error, "the new node ledger-new-1");
     }

@@ -8,7 +8,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[],
     verifies: "No unlogged table has a foreign key to a replicated table.",
     why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. The new cluster then rejects it, and replication stops.",
-    hint: "Do not truncate the referenced tables until the upgrade is finished, or drop the foreign key, or make the table logged.",
+    hint: "Drop the foreign key, or use ALTER TABLE ... SET LOGGED. If the referenced tables are never truncated, add a [[cluster.waiver]] for this check.",
     run,
 };
 
@@ -17,10 +17,10 @@ fn run(view: &View<'_>) -> Verdict {
         view,
         |db| &db.unlogged_references,
         |subject, references| {
-            Problem::warning(
+            Problem::error(
                 subject,
                 format!("unlogged tables have foreign keys to replicated tables: {}", few(references)),
-                "Do not truncate the referenced tables until the upgrade is finished, or drop the foreign key, or use ALTER TABLE ... SET LOGGED.",
+                CHECK.hint,
             )
         },
     )
@@ -29,12 +29,12 @@ fn run(view: &View<'_>) -> Verdict {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::Warning;
+    use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
     fn both_tables_are_named() {
         let mut case = healthy();
         case.database("app").unlogged_references.push("public.cache refers to public.item".into());
-        case.expect("unlogged-references", Warning, "public.cache refers to public.item");
+        case.expect("unlogged-references", Error, "public.cache refers to public.item");
     }
 }
