@@ -1,8 +1,8 @@
 //! `pgleap cancel`: undoes an operation.
 
 use clap::Args;
-use pgleap_proto::fleet::CancelRequest;
 use pgleap_proto::fleet::list_deletions_request::Command;
+use pgleap_proto::fleet::{CancelRequest, StatusRequest};
 
 use super::client::request_id;
 use super::deletions::{Losses, dry_run};
@@ -28,12 +28,20 @@ pub struct Cancel {
 
 impl Cancel {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let request =
+        let mut request =
             CancelRequest { name: self.name.clone(), request_id: request_id(), accept: self.losses.accept };
         if self.dry_run {
             return dry_run(connection, out, Command::Cancel(request)).await;
         }
         if !self.yes {
+            // The cluster may have another operation by the time of the answer. The request reports any error.
+            let named = StatusRequest { name: self.name.clone(), brief: true };
+            if let Ok(status) = connection.open().await?.status(named).await
+                && let Some(shown) =
+                    status.into_inner().operations.iter().find(|one| one.cluster == self.name)
+            {
+                request.name.clone_from(&shown.operation);
+            }
             let effect = "Cancelling drops pgleap's replication slots and publications on the old cluster and \
                           removes the new cluster that pgleap created, including any instances and snapshots at a \
                           provider. The old cluster returns to its original state.";

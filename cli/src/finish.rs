@@ -42,7 +42,7 @@ pub struct Finish {
 
 impl Finish {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let request = FinishRequest {
+        let mut request = FinishRequest {
             name: self.name.clone(),
             decommission: self.decommission,
             take_port: self.take_port,
@@ -50,6 +50,7 @@ impl Finish {
             request_id: request_id(),
             stay_on: self.stay_on.unwrap_or_default(),
             accept: self.accept,
+            switchovers: None,
         };
         if self.dry_run {
             if self.take_port {
@@ -63,6 +64,11 @@ impl Finish {
         let named = StatusRequest { name: self.name.clone(), brief: false };
         let status = client.status(named).await?.into_inner();
         let outcome = status.operations.first().map(describe_outcome).unwrap_or_default();
+        let is_named = |one: &&OperationStatus| [&one.cluster, &one.operation].contains(&&self.name);
+        if let Some(shown) = status.operations.iter().find(is_named) {
+            request.name.clone_from(&shown.operation);
+            request.switchovers = shown.traffic.as_ref().map(|traffic| traffic.switchovers);
+        }
         if !self.yes {
             let has_step = |name| {
                 status

@@ -51,7 +51,6 @@ mod status;
 mod summary;
 mod switch_reads;
 mod switchover;
-mod text_file;
 mod throttle;
 mod traffic;
 mod validate;
@@ -87,7 +86,7 @@ pub enum Failure {
     Stopped,
     /// Exit code 6: the switchover was aborted, and clients remain on the same cluster.
     Aborted,
-    /// Exit code 7: replication has a problem, the schemas or rows differ, or a query plan has regressed.
+    /// Exit code 7: replication or the client path has a problem, the schemas or rows differ, or a query plan has regressed.
     NeedsAttention,
 }
 
@@ -154,6 +153,7 @@ Exit codes:
   6  `switchover` or `reverse` was aborted and clients remain on the same
      cluster, or `rehearse` found that the switchover would be aborted
   7  the operation is idle and needs attention (`watch --until-idle`),
+     writes have moved but clients cannot connect (`switchover`, `reverse`),
      the subscriber lacks schema changes (`diff`), rows differ (`validate`,
      `resync`), or a query plan is more expensive (`statements`, `rehearse`)
 

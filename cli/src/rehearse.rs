@@ -84,7 +84,9 @@ impl Rehearse {
             rehearsal: true,
             from_rehearsal: false,
         };
-        let operation = connection.open().await?.start(request).await?.into_inner().operation;
+        let reply = connection.open().await?.start(request).await?.into_inner();
+        super::start::print_accepted(out, &reply.accepted_warnings);
+        let operation = reply.operation;
         out.notice(&format!(
             "started rehearsal {operation}; it continues if this command is interrupted; to undo it: pgleap cancel {operation}"
         ));

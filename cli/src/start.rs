@@ -17,7 +17,7 @@ pub struct Start {
     /// Start a rollout of all clusters that have no active or finished operation
     #[arg(long)]
     all: bool,
-    /// Start even if `check` reports warnings
+    /// Start even if `check` reports warnings, and print them
     #[arg(long)]
     accept_warnings: bool,
     /// With several clusters, start those that are ready and only report the others
@@ -50,6 +50,7 @@ impl Start {
             from_rehearsal: self.from_rehearsal,
         };
         let reply = connection.open().await?.start(request).await?.into_inner();
+        print_accepted(out, &reply.accepted_warnings);
         if out.json {
             return Ok(out.value(&reply)?);
         }
@@ -76,10 +77,11 @@ impl Start {
             ready_only: self.ready_only,
         };
         let reply = connection.open().await?.start_rollout(request).await?.into_inner();
+        print_accepted(out, &reply.accepted_warnings);
         if out.json {
             return Ok(out.value(&reply)?);
         }
-        let StartRolloutReply { rollout, operations, unready } = reply;
+        let StartRolloutReply { rollout, operations, unready, .. } = reply;
         out.line(&rollout)?;
         let waves = operations.iter().map(|operation| operation.wave).max().unwrap_or_default();
         for wave in 1..=waves {
@@ -103,5 +105,11 @@ impl Start {
             count(operations.len(), "operation is queued and starts", "operations are queued and start")
         ));
         Ok(())
+    }
+}
+
+pub(super) fn print_accepted(out: &Out, warnings: &[String]) {
+    for warning in warnings {
+        out.notice(&format!("{} {warning}", out.paint(Tone::Warn, "accepted warning:")));
     }
 }

@@ -17,8 +17,11 @@ use super::client::request_id;
 use super::output::{Out, Tone};
 use super::{Connection, Failure, Outcome, watch};
 
-/// How long the command waits afterwards for the first check of the client path.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the command waits afterwards for the first check of the client path. It covers an inspection's time limit.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long that path may take to recover, as when a load balancer has not checked its servers yet. It covers two
+/// further inspections.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub struct Switchover {
@@ -125,7 +128,21 @@ impl Switchover {
             out.line(&render_result(out, &last))?;
             last.notes.iter().filter(|_| last.decided).for_each(|note| out.notice(&format!("note: {note}")));
         }
-        if last.decided { Ok(()) } else { Err(Failure::Aborted) }
+        if !last.decided {
+            return Err(Failure::Aborted);
+        }
+        let faults = client_path_faults(connection, out, &reply.operation).await?;
+        if faults.is_empty() {
+            return Ok(());
+        }
+        let back = if to == Side::New { "reverse" } else { "switchover" };
+        out.notice(&out.paint(Tone::Bad, "error: writes have moved, but new clients may not be served"));
+        faults.iter().for_each(|fault| out.notice(&format!("detail: {fault}")));
+        out.notice(&format!(
+            "hint: Fix the cause, or move the writes back with \"pgleap {back} {}\".",
+            self.name
+        ));
+        Err(Failure::NeedsAttention)
     }
 
     async fn dry_run(self, connection: &Connection, out: &mut Out, to: Side) -> Outcome {
@@ -147,7 +164,7 @@ impl Switchover {
 
 /// Waits for the end of the switchover and prints each attempt.
 async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result<LastSwitchover, Failure> {
-    let (mut shown, mut check) = (None, None);
+    let mut shown = None;
     let mut poller = watch::Poller::new(connection);
     loop {
         let status = poller.operation(out, operation).await?;
@@ -156,8 +173,6 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
             Failure::Refused(Diagnostic::new(Code::WrongOperationState, message))
         };
         let traffic = status.traffic.clone().ok_or_else(no_switchover)?;
-        let is_unchecked =
-            status.state() == Some(OperationState::Waiting) && status.inspection_age_seconds.is_none();
         match (traffic.switchover, traffic.last) {
             (Some(current), _) => {
                 let text = progress(&current);
@@ -167,29 +182,36 @@ async fn wait(connection: &Connection, out: &mut Out, operation: &str) -> Result
                 }
                 shown = state;
             }
-            (None, Some(last))
-                if last.decided
-                    && is_unchecked
-                    && !check.get_or_insert(Wait::of(CHECK_TIMEOUT)).is_over() => {}
-            (None, Some(last)) => {
-                if last.decided && is_unchecked {
-                    out.notice("note: new connections have not been tried yet; see \"pgleap status\"");
-                }
-                for problem in status
-                    .problems
-                    .iter()
-                    .filter(|problem| last.decided && problem.code == Code::ClientPathBroken.to_string())
-                {
-                    out.notice(
-                        &out.paint(
-                            Tone::Bad,
-                            &format!("warning: {}\nhint: {}", problem.message, problem.cure),
-                        ),
-                    );
-                }
-                return Ok(last);
-            }
+            (None, Some(last)) => return Ok(last),
             (None, None) => return Err(no_switchover()),
+        }
+        poller.sleep().await;
+    }
+}
+
+/// Waits for the checks with new connections that follow a switchover. Returns what keeps failing.
+async fn client_path_faults(
+    connection: &Connection,
+    out: &mut Out,
+    operation: &str,
+) -> Result<Vec<String>, Failure> {
+    let first_check = Wait::of(CHECK_TIMEOUT);
+    let mut recovery = None;
+    let mut poller = watch::Poller::new(connection);
+    loop {
+        let status = poller.operation(out, operation).await?;
+        let broken = status.problems.iter().filter(|one| one.code.parse() == Ok(Code::ClientPathBroken));
+        let faults =
+            Vec::from_iter(broken.map(|one| with_code(&format!("{}. {}", one.message, one.cure), &one.code)));
+        if status.is(OperationState::Waiting) && status.inspection_age_seconds.is_none() {
+            if first_check.is_over() {
+                return Ok(vec![format!("no new connection was tried within {} s", CHECK_TIMEOUT.as_secs())]);
+            }
+        } else if faults.is_empty() || recovery.as_ref().is_some_and(Wait::is_over) {
+            return Ok(faults);
+        } else if recovery.is_none() {
+            faults.iter().for_each(|fault| out.notice(&out.paint(Tone::Bad, &format!("warning: {fault}"))));
+            recovery = Some(Wait::of(RECOVERY_TIMEOUT));
         }
         poller.sleep().await;
     }

@@ -18,6 +18,9 @@ const XID_AGE_WARNING: u32 = 500_000_000;
 /// that is always nearly full has other causes.
 const MIN_RETAINED_DIVISOR: u64 = 20;
 
+/// So much free space suffices for a primary, also on a disk where it is below `hold_free`.
+const AMPLE_BYTES: u64 = 10 << 30;
+
 /// A sort key by whether slots were dropped or a limit is exceeded. The most urgent report is the greatest.
 pub fn urgency(kept: &KeptWal) -> (bool, usize, u64) {
     let levels = ["fine", "warn", "hold", "release"];
@@ -103,6 +106,21 @@ pub fn next(cluster: &str, writer: Side, released: &ReleasedSlots) -> Next {
 /// The cluster for which the slots of this node retain WAL.
 pub fn retained_for(writer: Side, kept: &KeptWal) -> Side {
     if kept.subscriber { writer } else { writer.other() }
+}
+
+/// Why writes must not move to this node: its disk would fill up, or its agent would drop the slots for the way back.
+pub fn lacks_room(kept: &KeptWal) -> Option<Diagnostic> {
+    let is_short = kept.level == "release" || kept.level == "hold" && kept.free_bytes < AMPLE_BYTES;
+    (is_short && !kept.is_budget).then(|| {
+        let message = format!(
+            "the WAL disk of {}, which would accept writes, has only {} of {} free",
+            kept.node,
+            bytes(kept.free_bytes),
+            bytes(kept.size_bytes)
+        );
+        Diagnostic::new(Code::WalDiskLow, message)
+            .with_hint(format!("Free disk space on the host of {}, or enlarge the disk.", kept.node))
+    })
 }
 
 /// The problems that need the operator. Empty also if the agent could not measure the disk.

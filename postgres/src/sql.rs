@@ -18,12 +18,13 @@ pub use pgleap_common::quote::{ident, literal};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Connection, NoTls, Row, Socket, Statement};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use pgleap_system::error::{Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 /// How long a dropped connection may take to close properly. After that it is aborted, for example if it
 /// still waits for a result.
@@ -248,6 +249,20 @@ pub const NO_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false
 /// replace a catalog function. Names in statements must be qualified or come from `pg_catalog`.
 pub async fn connect(node: &Node, database: &str) -> Result<Session> {
     node.connect(database).await
+}
+
+/// As [`connect`], within a time limit. Sessions that are open keep working while the postmaster hangs, so only a new
+/// one shows that a server accepts clients.
+pub async fn connect_within(node: &Node, database: &str, limit: Duration) -> Result<Session> {
+    tokio::time::timeout(limit, connect(node, database)).await.unwrap_or_else(|_| {
+        let message = format!(
+            "PostgreSQL on node {} did not accept a new connection within {} ms",
+            node.name,
+            limit.as_millis()
+        );
+        Err(StepError::timeout(Code::AttemptPrimaryUnavailable, message)
+            .with_sqlstate(&SqlState::SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION))
+    })
 }
 
 /// Drives the connection until it ends. After the session was dropped, only for a limited time.

@@ -43,6 +43,9 @@ use pgleap_system::wait::Wait;
 
 use crate::replication::copy::conversion;
 
+/// After this time, a server counts as one that accepts no connections.
+const LOGIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+
 /// Replaces the operation's name in file names while there is no operation.
 const NO_OPERATION: &str = "check";
 
@@ -198,7 +201,7 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
     if Path::new(&node.data_dir).join("global/pg_control").exists() {
         facts.control = control::read(node, Path::new(&node.data_dir)).await.ok();
     }
-    match sql::connect(node, "postgres").await {
+    match sql::connect_within(node, "postgres", LOGIN_TIMEOUT).await {
         Ok(session) => {
             facts.running = true;
             if !query.fence_logins.is_empty() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::{join, try_join, try_join_all, try_join3};
 use pgleap_host::pg::ctl::{self, ServerState};
+use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
 use pgleap_proto::traffic::{SettleReply, SettleRequest};
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
@@ -23,7 +24,19 @@ use crate::replication::continuity::skips;
 /// target wakes its apply workers.
 const NUDGE_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Longest wait for a new connection. Clients would wait as long for theirs.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Meanwhile, it makes sure that the target accepts a new connection.
 pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {
+    let limit = LOGIN_TIMEOUT.min(Duration::from_millis(request.timeout_ms));
+    let login = sql::connect_within(target.view.node(), "postgres", limit);
+    // Both run to completion: a statement must not be in progress when the attempt is aborted.
+    let (reply, session) = join(catch_up(call, target, request), login).await;
+    session.and(reply)
+}
+
+async fn catch_up(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {
     let mut watch = Watch::start();
     let handover = Some(required(&request.handover, "handover")?).filter(|all| !handover::is_empty(all));
     let limit = Wait::quick(Duration::from_millis(request.timeout_ms));

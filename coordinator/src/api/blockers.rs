@@ -1,6 +1,8 @@
 //! All reasons to refuse a switchover or a rollback. The status, the dry run and the switchover get them from
 //! [`Api::blockers`].
 
+use std::time::Duration;
+
 use pgleap_common::units::count;
 use pgleap_core::apply_health::{CONFLICTS, DDL, Kind, LAG, Problem};
 use pgleap_core::check::DIRECT_CLIENT_PREFIX;
@@ -10,20 +12,25 @@ use pgleap_core::format::blocker_lines;
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::audit::shortened;
 use pgleap_core::state::{Operation, READS};
+use pgleap_core::wal_health::lacks_room;
 use pgleap_proto::bounds::MAX_REFUSAL_BYTES;
 use pgleap_proto::fleet::Blocker;
+use pgleap_proto::traffic::KeptWal;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
 use super::comparisons::DIFFERING_ROWS;
 use super::inspection::Inspection;
 use super::{Api, configuration, consents, follower_status, unreplicated};
-use crate::driver::{Mismatches, wait_until_applied};
+use crate::driver::{Mismatches, observe, wait_until_applied};
 
 /// The number of objects that a blocker names.
 pub(super) const MAX_ITEMS: usize = 10;
 /// The longest list of blockers in a refusal. The rest is left for the message and the hint.
 const MAX_DETAIL_BYTES: usize = MAX_REFUSAL_BYTES * 2 / 3;
+
+/// Longest wait for the target's free space. An attempt fails on an agent that does not respond.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The checks that the status does not run itself.
 const DEFERRED: [&str; 2] = ["schema comparison", "comparison of rewritten tables"];
@@ -54,6 +61,7 @@ struct Results {
     replication: Vec<Problem>,
     schema: Vec<Blocker>,
     rows: Vec<Blocker>,
+    disk: Option<Blocker>,
 }
 
 impl Api {
@@ -92,7 +100,9 @@ impl Api {
         inspection: Option<&Inspection>,
     ) -> Result<Results, Diagnostic> {
         let traffic = self.live.traffic_now(&operation.id).without_stale(Instant::now());
+        let target = &topology.leader(operation.traffic.writer.other()).what.name;
         Ok(Results {
+            disk: traffic.wal.get(target).and_then(disk_blocker),
             inspection: inspection
                 .map(|inspection| inspection.blockers.clone())
                 .transpose()?
@@ -118,13 +128,19 @@ impl Api {
             Ok(applied.err().unwrap_or_default())
         };
         let schema = async { Ok(self.schema_blockers(operation, topology, accepted).await) };
-        let (inspection, replication, mut schema) = tokio::try_join!(inspection, replication, schema)?;
+        let disk = async {
+            let target = topology.leader(operation.traffic.writer.other());
+            let reply = observe(&self.agents, &operation.id, target, OBSERVE_TIMEOUT).await;
+            Ok(reply.and_then(|reply| disk_blocker(&reply.wal?)))
+        };
+        let (inspection, replication, mut schema, disk) =
+            tokio::try_join!(inspection, replication, schema, disk)?;
         // Recent DDL may have made the first comparison fail, and has been applied by now.
         if !schema.is_empty() && replication.is_empty() {
             schema = self.schema_blockers(operation, topology, accepted).await;
         }
         // Last, because that DDL may have rewritten tables. A refusal is not delayed for their comparison.
-        let mut results = Results { inspection, replication, schema, rows: Vec::new() };
+        let mut results = Results { inspection, replication, schema, rows: Vec::new(), disk };
         let wait = results.blockers(accepted).is_empty();
         results.rows = self.row_blockers(operation, topology, accepted, wait).await;
         Ok(results)
@@ -140,12 +156,16 @@ impl Results {
         let all = (failures.into_iter().map(Problem::blocker))
             .chain(self.inspection.iter().cloned())
             .chain(lag.into_iter().map(Problem::blocker))
-            .chain(self.schema.iter().chain(&self.rows).cloned());
+            .chain(self.schema.iter().chain(&self.rows).chain(&self.disk).cloned());
         let is_accepted = |blocker: &Blocker| {
             !blocker.accept.is_empty() && blocker.accept.iter().all(|value| accepted.contains(value))
         };
         all.filter(|blocker| !is_accepted(blocker)).collect()
     }
+}
+
+fn disk_blocker(target: &KeptWal) -> Option<Blocker> {
+    lacks_room(target).map(|error| blocker(error, None, Vec::new()))
 }
 
 pub(super) fn blocker(diagnostic: Diagnostic, accept: Option<&str>, items: Vec<String>) -> Blocker {
@@ -275,6 +295,7 @@ pub(super) mod tests {
     #[test]
     fn refusal_has_the_code_of_the_first_blocker_and_one_command() {
         let mut results = Results {
+            disk: None,
             inspection: vec![sample(Code::DirectClients, Some("direct-clients"))],
             replication: vec![problem(Kind::Slow, Code::SubscriberLagging)],
             schema: vec![sample(Code::SchemasDiffer, Some("ddl:public.t"))],

@@ -1,4 +1,4 @@
-//! Whether new clients reach the cluster that accepts writes: through each PgBouncer, and at each declared service.
+//! Whether new clients reach the cluster that accepts writes: directly, through each PgBouncer, and at each declared service.
 
 use std::time::Duration;
 
@@ -19,6 +19,9 @@ use crate::driver::TrafficNow;
 use crate::explain::no_response;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// SQLSTATEs of a login.
+const NO_RESPONSE: &str = "08001";
+const TOO_MANY_CONNECTIONS: &str = "53300";
 
 impl Api {
     /// The PgBouncers through which a new client would not reach the cluster that accepts writes.
@@ -81,6 +84,17 @@ impl Api {
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
+}
+
+/// The problem of a primary that runs, but has not accepted the inspection's new connection. No sample shows that,
+/// because those use sessions that are open.
+pub(super) fn refused_by_primary(error: &Diagnostic) -> Option<FollowerProblem> {
+    let hint = match error.sqlstate.as_str() {
+        NO_RESPONSE => "Check its postmaster, and the load and the disks of its host.",
+        TOO_MANY_CONNECTIONS => "Close idle connections there, or reduce the sizes of the pools.",
+        _ => return None,
+    };
+    Some(problem(format!("new clients cannot connect: {}", error.message), hint.to_owned()))
 }
 
 fn fault(found: &ServiceFacts, writes: bool, major: Option<u32>) -> Option<String> {

@@ -25,6 +25,8 @@ pub(super) const DIFFERING_ROWS: &str = "differing-rows";
 
 /// Longest wait for the validation results of one agent.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for an agent to read which tables it is comparing, in every database.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for the comparisons of rewritten tables.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -167,13 +169,13 @@ impl Api {
         let poll = async || {
             let request =
                 ObserveRequest { operation: operation.id.clone(), read_ddl: true, ..Default::default() };
-            let Some(reply) = observe_with(&self.agents, request, at, RPC_TIMEOUT).await else {
+            let Some(reply) = observe_with(&self.agents, request, at, REPORT_TIMEOUT).await else {
                 let message = format!(
                     "the agent of host {} did not report whether tables rewritten by DDL have been compared",
                     at.host
                 );
                 let error = Diagnostic::new(Code::RewritesNotCompared, message).with_hint("Try again.");
-                return Err(blocker(error, Some(DIFFERING_ROWS), Vec::new()));
+                return Err(blocker(error, None, Vec::new()));
             };
             Ok(reply.conditions.into_iter().filter(|one| one.is_comparison()).collect::<Vec<_>>())
         };

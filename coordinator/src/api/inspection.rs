@@ -15,6 +15,7 @@ use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
+use super::client_path::refused_by_primary;
 use super::consents::{NO_ARCHIVE, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
 use super::{Api, configuration, unreplicated};
 use crate::explain::{explain_status, no_response};
@@ -102,7 +103,8 @@ impl Api {
                 Box::pin(api.client_path(&operation, &topology)),
                 Box::pin(api.try_services(&operation))
             );
-            let client_path = [poolers, services].concat();
+            let primary = Vec::from_iter(inspection.blockers.as_ref().err().and_then(refused_by_primary));
+            let client_path = [primary, poolers, services].concat();
             let mut inspection =
                 Inspection { only_copies: [left_behind, saved].concat(), client_path, ..inspection };
             sender.send_modify(|cached| {
@@ -196,22 +198,26 @@ impl Api {
         let at = topology.leader(side);
         let query = NodeQuery { node: Some(at.what.clone()), ..query };
         let call = async {
-            let mut client = self.agents.client(&at.host, &at.agent).await.map_err(|e| e.to_string())?;
+            let mut client =
+                self.agents.client(&at.host, &at.agent).await.map_err(|error| error.diagnostic())?;
             let request = InspectRequest { nodes: vec![query], ..InspectRequest::default() };
             let reply = client.inspect(request).await.map_err(|status| {
                 self.agents.forget(&at.host, &at.agent);
-                explain_status(&status)
+                Diagnostic::unspecified(explain_status(&status))
             })?;
-            let node = reply.into_inner().nodes.into_iter().next();
-            let server = node.filter(|node| node.running).and_then(|node| node.server);
-            server.ok_or_else(|| "the server is not running".to_owned())
+            let node = reply.into_inner().nodes.into_iter().next().unwrap_or_default();
+            let error = || Diagnostic::or_text(node.connect_diagnostic.as_ref(), "the server is not running");
+            node.server.filter(|_| node.running).ok_or_else(error)
         };
         let result = tokio::time::timeout(INSPECT_TIMEOUT, call).await;
-        result.unwrap_or_else(|_| Err(no_response(INSPECT_TIMEOUT))).map_err(|reason| {
-            let (node, host) = (&at.what.name, &at.host);
-            let message = format!("could not inspect {node}, the {side} primary, on host {host}: {reason}");
-            Diagnostic::new(Code::PrimaryUnreachable, message)
-        })
+        result.unwrap_or_else(|_| Err(Diagnostic::unspecified(no_response(INSPECT_TIMEOUT)))).map_err(
+            |cause| {
+                let (node, host) = (&at.what.name, &at.host);
+                cause
+                    .with_code(Code::PrimaryUnreachable)
+                    .context(format!("could not inspect {node}, the {side} primary, on host {host}"))
+            },
+        )
     }
 }
 

@@ -46,9 +46,13 @@ impl Api {
         });
         let checked: Vec<_> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
         let (mut operations, mut unready) = (Vec::new(), Vec::new());
+        let mut accepted_warnings = Vec::new();
         for (cluster, verdict) in checked {
             match verdict {
-                Ok(()) => operations.push(new_operation(&fleet, &cluster, new_id(&cluster.name))),
+                Ok(warnings) => {
+                    accepted_warnings.extend(warnings.iter().map(|line| format!("{}: {line}", cluster.name)));
+                    operations.push(new_operation(&fleet, &cluster, new_id(&cluster.name)));
+                }
                 Err(why) => {
                     unready.push(UnreadyStatus { cluster: cluster.name, problems: why.lines });
                 }
@@ -64,7 +68,8 @@ impl Api {
         let generation = state.generation();
         let command = Command::Queue { operations, rollout: Some(rollout), generation, accept_warnings };
         let reply = self.raft.propose(&peer.to_string(), given(&request_id), command).await;
-        rollout_reply(&self.raft.latest().state, reply.map_err(refused)?, &request_id, unready)
+        let reply = rollout_reply(&self.raft.latest().state, reply.map_err(refused)?, &request_id, unready)?;
+        Ok(StartRolloutReply { accepted_warnings, ..reply })
     }
 }
 
@@ -155,5 +160,10 @@ fn rollout_reply(
             wave: n,
         })
     });
-    Ok(StartRolloutReply { operations: operations.collect(), rollout: id, unready })
+    Ok(StartRolloutReply {
+        operations: operations.collect(),
+        rollout: id,
+        unready,
+        accepted_warnings: Vec::new(),
+    })
 }

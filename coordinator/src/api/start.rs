@@ -67,7 +67,8 @@ impl Api {
         let facts = self.agents.facts(cluster).await;
         require_one_release(&facts)?;
         let findings = check::run(cluster, &facts, &state.owners(&fleet), self.raft.now());
-        ready(&findings, accept_warnings).map_err(|unready| not_ready(&name, &unready))?;
+        let accepted_warnings =
+            ready(&findings, accept_warnings).map_err(|unready| not_ready(&name, &unready))?;
         let id = new_id(&name);
         let plan = build(cluster, &facts, &id, &new_tag()).map_err(no_plan)?;
         let plan = Arc::new(plan.for_log(fleet.shared_hosts(cluster)));
@@ -99,7 +100,7 @@ impl Api {
             reply = self.raft.propose(&by, given(&request_id), command).await;
         }
         let id = operation_of(reply.map_err(refused)?, &request_id)?;
-        Ok(started(&self.raft.latest().state, id))
+        Ok(StartReply { accepted_warnings, ..started(&self.raft.latest().state, id) })
     }
 }
 
@@ -126,7 +127,7 @@ fn started(state: &State, id: String) -> StartReply {
         (Some(_), None) => "it is next in the queue".to_owned(),
         (None, _) => String::new(),
     };
-    StartReply { operation: id, waits_for }
+    StartReply { operation: id, waits_for, accepted_warnings: Vec::new() }
 }
 
 fn require_one_release(facts: &check::Facts) -> Result<(), Status> {

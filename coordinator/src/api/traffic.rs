@@ -198,9 +198,12 @@ impl Api {
         let FinishRequest { name, request_id, stay_on, accept, .. } = &request;
         deletions::validate_accept(accept, &[DEPENDENTS])?;
         let state = self.raft.read().await.map_err(refused)?.state;
+        let mut switchovers = None;
         // The request is repeated after it succeeded: return the same reply, whatever the operation's state.
         if state.requests.get(request_id).is_none() {
             let found = find(&state, name)?;
+            switchovers = Some(found.traffic.count);
+            is_as_confirmed(found, request.switchovers).map_err(precondition)?;
             stays_on(found, *stay_on).map_err(precondition)?;
             if may_finish(found) {
                 self.agents.require_one_release(found).await.map_err(precondition)?;
@@ -211,6 +214,8 @@ impl Api {
                 }
             }
         }
+        // The inspection takes time.
+        is_as_confirmed(find(&self.raft.latest().state, name)?, switchovers).map_err(precondition)?;
         let command = |operation| finish_command(&state, operation, &request);
         Ok(FinishReply {
             operation: self
@@ -280,6 +285,17 @@ fn may_finish(operation: &Operation) -> bool {
         _ => false,
     };
     may_finish && operation.held().is_none()
+}
+
+/// Refuses `finish` if writes have moved since the operation had this many switchovers.
+fn is_as_confirmed(operation: &Operation, switchovers: Option<u64>) -> Result<(), Diagnostic> {
+    if switchovers.is_none_or(|confirmed| confirmed == operation.traffic.count) {
+        return Ok(());
+    }
+    let (cluster, writer) = (&operation.plan.cluster, operation.traffic.writer);
+    Err(Diagnostic::new(Code::StayOnMismatch, "cannot finish: writes were switched meanwhile")
+        .with_detail(format!("The {writer} cluster accepts writes now, and would be kept. {UNCHANGED}"))
+        .with_hint(format!("Check \"pgleap status {cluster}\", and run the command again.")))
 }
 
 /// Refuses `finish` if another major version would stay than the operator meant. If writes were never switched

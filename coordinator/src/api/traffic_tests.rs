@@ -1,16 +1,17 @@
 //! The commands that switch traffic, over mutual TLS, with scripted agents.
 
 use pgleap_common::tls::Role;
-use pgleap_proto::Code as ErrorCode;
-use pgleap_proto::agent::{Definition, ObjectName, Verb, definitions_request};
+use pgleap_proto::agent::{Definition, NodeFacts, ObjectName, Verb, definitions_request};
 use pgleap_proto::fleet::fleet_client::FleetClient;
 use pgleap_proto::fleet::*;
 use pgleap_proto::states::OperationState;
-use pgleap_proto::traffic::{ApplyState, Comparison, Side};
+use pgleap_proto::traffic::{ApplyState, Comparison, KeptWal, Side};
+use pgleap_proto::{Code as ErrorCode, Diagnostic};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::tests::{diagnostic, events_until, named, start};
+use super::unknown_status::tests::until;
 use crate::testing::fixture::{Fixture, Serving};
 
 async fn status(client: &mut FleetClient<Channel>) -> OperationStatus {
@@ -296,6 +297,9 @@ async fn switchover_rollback_switchover_and_finish() {
         request_id: "f-1".into(),
         ..FinishRequest::default()
     };
+    let outdated = FinishRequest { switchovers: Some(2), ..finish.clone() };
+    assert!(diagnostic(&client.finish(outdated).await.unwrap_err()).is(ErrorCode::StayOnMismatch));
+    let finish = FinishRequest { switchovers: Some(3), ..finish };
     client.finish(finish.clone()).await.unwrap();
     client.finish(finish).await.unwrap();
     let events = events_until(&mut client, "ledger", "finished").await;
@@ -325,5 +329,44 @@ async fn viewers_cannot_switch_traffic() {
     ] {
         assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     }
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn no_consent_moves_writes_onto_a_full_disk() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    let target = |level: &str, free_bytes| {
+        let node = "ledger-new-1".into();
+        fixture.agents[2].keeps(KeptWal { node, level: level.into(), free_bytes, ..KeptWal::default() });
+    };
+    let request = to(Side::New, "w-1", &super::acceptable());
+    for (level, free_bytes) in [("release", 20 << 20), ("release", 500 << 30), ("hold", 900 << 20)] {
+        target(level, free_bytes);
+        let error = diagnostic(&client.switchover(request.clone()).await.unwrap_err());
+        assert!(error.message.contains("WAL disk of ledger-new-1") && error.accept.is_empty(), "{error:?}");
+    }
+    target("hold", 900 << 30);
+    assert_eq!(switch(&mut client, request).await.traffic.unwrap().writer, "new");
+    serving.stop().await;
+}
+
+#[tokio::test]
+async fn primary_without_free_connections_is_not_called_stopped() {
+    let fixture = Fixture::movable().await;
+    let (serving, mut client) = ready(&fixture).await;
+    let mut facts = fixture.facts("db1");
+    let refusal =
+        Diagnostic { sqlstate: "53300".into(), ..Diagnostic::unspecified("too many clients already") };
+    facts.nodes[0] = NodeFacts { connect_diagnostic: Some(refusal), ..NodeFacts::default() };
+    fixture.agents[0].inspected(facts);
+
+    let error = diagnostic(&client.switchover(to(Side::New, "w-1", &[])).await.unwrap_err());
+    assert!(
+        error.is(ErrorCode::PrimaryUnreachable) && error.message.ends_with("clients already"),
+        "{error:?}"
+    );
+    let status = until(&mut client, |status| status.needs_attention).await.operations.remove(0);
+    assert!(status.reason.starts_with("new clients cannot connect"), "{status:#?}");
     serving.stop().await;
 }

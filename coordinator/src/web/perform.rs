@@ -100,6 +100,7 @@ pub(super) async fn perform(
                 name,
                 request_id,
                 stay_on: majors(status).0.0,
+                switchovers: status.traffic.as_ref().map(|traffic| traffic.switchovers),
                 accept,
                 ..FinishRequest::default()
             }))

@@ -15,8 +15,8 @@ pub struct Unready {
     pub lines: Vec<String>,
 }
 
-/// Fails if there are errors, or warnings that were not accepted.
-pub fn ready(findings: &[Finding], accept_warnings: bool) -> Result<(), Unready> {
+/// Fails if there are errors, or warnings that were not accepted. Returns those that were.
+pub fn ready(findings: &[Finding], accept_warnings: bool) -> Result<Vec<String>, Unready> {
     let of = |severity: Severity| -> Vec<String> {
         findings.iter().filter(|finding| finding.severity() == severity).map(line).collect()
     };
@@ -31,7 +31,7 @@ pub fn ready(findings: &[Finding], accept_warnings: bool) -> Result<(), Unready>
             lines: warnings,
         });
     }
-    Ok(())
+    Ok(warnings)
 }
 
 fn line(finding: &Finding) -> String {
@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn errors_always_block_and_warnings_block_until_accepted() {
         let [note, warning, error] = [Severity::Note, Severity::Warning, Severity::Error].map(finding);
-        assert_eq!(ready(std::slice::from_ref(&note), false), Ok(()));
-        assert_eq!(ready(&[note, warning.clone()], true), Ok(()));
+        assert_eq!(ready(std::slice::from_ref(&note), false), Ok(Vec::new()));
+        assert_eq!(ready(&[note, warning.clone()], true), Ok(vec![line(&warning)]));
         let unready = ready(std::slice::from_ref(&warning), false).unwrap_err();
         assert_eq!((unready.errors, unready.what.as_str()), (false, "1 warning"));
         let unready = ready(&[warning, error], true).unwrap_err();

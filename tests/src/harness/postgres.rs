@@ -181,6 +181,11 @@ impl Server {
         postmaster(&self.data_dir).is_some()
     }
 
+    /// Sends a signal to the postmaster alone. After SIGSTOP, sessions continue, and new connections hang.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill(Pid::from_raw(postmaster(&self.data_dir).context("no postmaster")?), signal)?)
+    }
+
     /// Sends SIGKILL to the postmaster, which looks like a machine failure. Its children exit soon after it.
     pub async fn kill(&self) -> Result<()> {
         let Some(pid) = postmaster(&self.data_dir) else { return Ok(()) };

@@ -91,6 +91,7 @@ mod released;
 mod released_sql;
 mod resync;
 mod run_twice;
+mod safeguards;
 mod setbacks;
 mod shared_poolers;
 mod side_by_side;

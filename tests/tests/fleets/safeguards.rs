@@ -1,0 +1,178 @@
+//! Under default settings, pgleap does the right thing, or refuses before the harm.
+//!
+//! Verifies that:
+//! - `start` refuses harmful settings even with `--accept-warnings`, and prints the warnings that it accepts;
+//! - a trigger that is `ENABLE ALWAYS` or `ENABLE REPLICA` before the start never fires for a replicated row;
+//! - writes move neither onto a full disk nor to a server that accepts no connections, or the exit code says so.
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use pgleap_tests::harness::failpoints::COORDINATOR;
+use pgleap_tests::harness::os_user::OsUser;
+use pgleap_tests::harness::pgleap::Running;
+use pgleap_tests::harness::{Fleet, FleetOptions, eventually};
+use pgleap_tests::scenario::{LIMIT, Scenario};
+use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side};
+
+use crate::copy::small_wal_disk;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Result<()> {
+    let mut fleet = Fleet::make(FleetOptions::default()).await?;
+    fleet.apply().await?;
+    let primary = fleet.old.primary();
+    let hba = primary.data_dir.join("pg_hba.conf");
+    let rules = std::fs::read_to_string(&hba)?;
+    let restricted = "host all postgres 192.0.2.0/24 reject\n";
+    let harmless = "host all all 198.51.100.0/24 trust\nhost all all 2001:db8::/32 trust\n";
+    std::fs::write(&hba, format!("{restricted}{harmless}host all all 192.0.2.7/32 trust\n{rules}"))?;
+    for statement in [
+        "CREATE ROLE etl LOGIN; ALTER ROLE etl SET session_preload_libraries = adminpack",
+        "CREATE TABLE item (id int PRIMARY KEY); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY REFERENCES item)",
+        "ALTER TABLE item OWNER TO etl; REVOKE DELETE ON item FROM etl",
+        "ALTER SYSTEM SET synchronous_standby_names = '*'",
+        "SELECT pg_reload_conf()",
+    ] {
+        primary.execute("postgres", statement).await?;
+    }
+    primary.until("postgres", "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'").await?;
+
+    let start = ["start", "ledger", "--accept-warnings"];
+    let refused = fleet.pgleap(&start).await?;
+    let named = [
+        "without a password: line 4.",
+        "not installed: adminpack",
+        "public.cache refers to public.item",
+        "owner etl lacks DELETE",
+        "that no standby has",
+    ];
+    for object in named {
+        ensure!(refused.code == 1 && refused.stderr.contains(object), "{object}: {}", refused.text());
+    }
+
+    std::fs::write(&hba, format!("{restricted}{harmless}host all etl 192.0.2.7/32 trust\n{rules}"))?;
+    for statement in [
+        "ALTER ROLE etl RESET session_preload_libraries; GRANT ALL ON item TO etl; ALTER TABLE cache SET LOGGED",
+        "ALTER SYSTEM SET synchronous_standby_names = o2",
+        "SELECT pg_reload_conf()",
+        "SELECT pg_create_physical_replication_slot('pgautofailover_standby_2')",
+    ] {
+        primary.execute("postgres", statement).await?;
+    }
+    primary.until("postgres", "SELECT 1 WHERE current_setting('synchronous_standby_names') = 'o2'").await?;
+    let started = fleet.pgleap(&start).await?;
+    ensure!(started.code == 0 && started.stderr.contains("pg_auto_failover manages"), "{}", started.text());
+    fleet.passed();
+    Ok(())
+}
+
+const PAYOUTS: &str = "
+CREATE TABLE public.refund (id serial PRIMARY KEY, amount int) PARTITION BY HASH (id);
+CREATE TABLE public.all_refunds PARTITION OF public.refund FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+CREATE TABLE public.payout (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), amount int);
+CREATE FUNCTION public.pay() RETURNS trigger LANGUAGE plpgsql AS
+  'BEGIN INSERT INTO public.payout (amount) VALUES (NEW.amount); RETURN NULL; END';
+CREATE TRIGGER always AFTER INSERT ON public.refund FOR EACH ROW EXECUTE FUNCTION public.pay();
+CREATE TRIGGER replica AFTER INSERT ON public.refund FOR EACH ROW EXECUTE FUNCTION public.pay();
+ALTER TABLE public.refund ENABLE ALWAYS TRIGGER always, ENABLE REPLICA TRIGGER replica";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn triggers_from_before_the_start_fire_once() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let (fleet, database) = (&scenario.fleet, &scenario.databases[0]);
+    let refund = "INSERT INTO public.refund (amount) SELECT 100 FROM generate_series(1, 10)";
+    scenario.leader(Side::Old).execute(database, PAYOUTS).await?;
+    let converted = fleet.hold_phase("upgrade").await?;
+    scenario.start().await?;
+    fleet.held(&converted.process, &converted.name, LIMIT).await?;
+    // These rows are the first that the subscription applies.
+    scenario.leader(Side::Old).execute(database, refund).await?;
+    fleet.release(&converted.process, &converted.name)?;
+    fleet.wait_done(LIMIT).await?;
+
+    for (writer, paid) in [(Side::Old, "2000"), (Side::New, "3000"), (Side::Old, "4000")] {
+        scenario.leader(writer).execute(database, refund).await?;
+        scenario.drain(writer).await?;
+        for side in [Side::Old, Side::New] {
+            let sum = scenario.leader(side).until(database, "SELECT sum(amount) FROM public.payout").await?;
+            ensure!(sum == paid, "the {side:?} cluster has paid {sum} instead of {paid}");
+        }
+        scenario.switch().await?;
+    }
+    fleet.pgleap_ok(&["finish", &fleet.name, "--yes"]).await?;
+    let modes = "SELECT string_agg(tgenabled::text, '' ORDER BY tgname) FROM pg_trigger \
+        WHERE tgfoid = 'public.pay'::regproc";
+    for side in [Side::Old, Side::New] {
+        let modes = scenario.leader(side).until(database, modes).await?;
+        ensure!(modes == "AARR", "the {side:?} cluster is left with {modes}");
+    }
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_waits_for_disk_space() -> Result<()> {
+    if !OsUser::may("a small disk") {
+        return Ok(());
+    }
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let disk = small_wal_disk(&mut scenario, 0).await?;
+    scenario.prepare_for_switchover().await?;
+    scenario.switch().await?;
+    let until_blocked = async |is_blocked: bool| {
+        eventually("the status to follow the disk", SWITCHOVER_TIMEOUT, || async {
+            let status = scenario.fleet.status(&scenario.fleet.name).await?.context("no status")?;
+            let mut errors = status.blockers.iter().flat_map(|blocker| &blocker.diagnostic);
+            Ok((errors.any(|error| error.message.contains("WAL disk of o1")) == is_blocked).then_some(()))
+        })
+        .await
+    };
+
+    disk.leave_free(280)?;
+    until_blocked(true).await?;
+    let refused = scenario.try_switch(Side::New).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("WAL disk of o1"), "{}", refused.text());
+    disk.leave_free(1024)?;
+    until_blocked(false).await?;
+    scenario.switch().await?;
+    scenario.fleet.passed();
+    Ok(())
+}
+
+/// Begins a switchover, and stops the new postmaster at a failpoint.
+async fn switch_to_frozen_target(scenario: &Scenario, failpoint: &str) -> Result<Running> {
+    let fleet = &scenario.fleet;
+    fleet.hold(COORDINATOR, failpoint)?;
+    let command = fleet.begin(&["switchover", &fleet.name, "--accept", ACCEPT_WATCHED]);
+    fleet.held(COORDINATOR, failpoint, LIMIT).await?;
+    scenario.leader(Side::New).signal(Signal::SIGSTOP)?;
+    fleet.release(COORDINATOR, failpoint)?;
+    Ok(command)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn target_that_accepts_no_connection_is_no_success() -> Result<()> {
+    let mut scenario = Scenario::ready(&[("tries", "1")]).await?;
+    let target = scenario.leader(Side::New).clone();
+    let command = switch_to_frozen_target(&scenario, "switchover.fenced").await?;
+    // Clients continue on the source, while the abort waits for the target.
+    scenario.poolers_point_to(Side::Old).await?;
+    scenario.poolers_admit_clients().await?;
+    target.signal(Signal::SIGCONT)?;
+    let aborted = command.end(SWITCHOVER_TIMEOUT).await?;
+    ensure!(
+        aborted.code == 6 && aborted.text().contains("not accept a new connection"),
+        "{}",
+        aborted.text()
+    );
+    ensure!(scenario.writer(LIMIT).await? == Side::Old, "the writes have moved");
+
+    let command = switch_to_frozen_target(&scenario, "switchover.decided").await?;
+    let moved = command.end(SWITCHOVER_TIMEOUT).await?;
+    target.signal(Signal::SIGCONT)?;
+    let says_all = ["writes have moved", "not accept a new connection", "pgleap reverse"];
+    ensure!(moved.code == 7 && says_all.iter().all(|part| moved.stderr.contains(part)), "{}", moved.text());
+    ensure!(scenario.writer(LIMIT).await? == Side::New, "the writes have not moved");
+    scenario.fleet.passed();
+    Ok(())
+}
