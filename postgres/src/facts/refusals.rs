@@ -35,7 +35,8 @@ const QUERIES: [Query; 16] = [
     Query {
         name: "session-libraries",
         below: u32::MAX,
-        sql: "SELECT DISTINCT substr(setting, strpos(setting, '=') + 1) FROM pg_db_role_setting, unnest(setconfig) AS setting
+        sql: "SELECT DISTINCT substr(setting, strpos(setting, '=') + 1)
+              FROM pg_db_role_setting, unnest(setconfig) AS setting
               WHERE setting ~ '^session_preload_libraries='
                 AND (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolcanlogin))
                 AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
@@ -179,7 +180,8 @@ const FILE_QUERIES: [Query; 3] = [
               UNION ALL
               SELECT concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
               FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) AS setting
-              WHERE CASE WHEN setting ~ '^standard_conforming_strings=' THEN NOT split_part(setting, '=', 2)::boolean END",
+              WHERE CASE WHEN setting ~ '^standard_conforming_strings='
+                THEN NOT split_part(setting, '=', 2)::boolean END",
     },
 ];
 
