@@ -108,7 +108,7 @@ pub fn retained_for(writer: Side, kept: &KeptWal) -> Side {
     if kept.subscriber { writer } else { writer.other() }
 }
 
-/// Why writes must not move to this node: its disk would fill up, or its agent would drop the slots for the way back.
+/// Why writes must not move to this node: its disk would fill up, or its agent would drop the slots for a rollback.
 pub fn lacks_room(kept: &KeptWal) -> Option<Diagnostic> {
     let is_short = kept.level == "release" || kept.level == "hold" && kept.free_bytes < AMPLE_BYTES;
     (is_short && !kept.is_budget).then(|| {
