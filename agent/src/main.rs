@@ -84,6 +84,13 @@ enum Command {
     /// Start PostgreSQL in its own service. Started only by systemd, for a request on pgleap-postgres.socket.
     #[command(hide = true)]
     Launch,
+    /// Respond to health checks while the agent restarts. Started only by systemd, before it stops the agent.
+    #[command(hide = true)]
+    StandIn {
+        /// Configuration file.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
     /// Act as the remote shell for rsync during a relink. Started only by rsync.
     #[command(hide = true)]
     Rsh(pgleap_agent::relink::RshArguments),
@@ -160,6 +167,7 @@ fn main() -> ExitCode {
         Command::ForgetGroup { config, abandon_steps } => {
             exit_code(forget_group(&config, abandon_steps), Code::CommandFailed)
         }
+        Command::StandIn { config } => exit_code(stand_in(&config), Code::CommandFailed),
         // Both run without a runtime, because they must stay single-threaded.
         Command::ExecJob { directory, parent: None } => pgleap_system::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
@@ -196,6 +204,10 @@ fn forget_group(config: &std::path::Path, abandon_steps: bool) -> anyhow::Result
         None => writeln!(io::stderr(), "this agent is not bound to any coordinator group")?,
     }
     Ok(())
+}
+
+fn stand_in(config: &std::path::Path) -> anyhow::Result<()> {
+    pgleap_agent::monitor::reads::stand_in::run(&AgentConfig::load(config)?)
 }
 
 fn run(config: &std::path::Path, format: LogFormat, filter: &str) -> anyhow::Result<()> {

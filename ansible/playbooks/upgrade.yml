@@ -18,12 +18,6 @@
         tasks_from: refuse_part.yml
       when: coordinator_operation_hosts | length > 0
 
-    - name: Refuse to have clients disconnected
-      ansible.builtin.include_role:
-        name: pgleap.pgleap.coordinator
-        tasks_from: refuse_disconnects.yml
-      when: coordinator_operation_hosts | length > 0 and not upgrade_health_checks_paused | default(false) | bool
-
     - name: Select the hosts of operations
       ansible.builtin.group_by:
         key: pgleap_in_operation_{{ agent_host | default(inventory_hostname) in coordinator_operation_hosts }}
@@ -114,11 +108,12 @@
         name: pgleap.pgleap.agent
         tasks_from: restart.yml
 
-- name: Wait for the coordinators
+- name: Make sure that the coordinators run the new binary
   hosts: pgleap_coordinators
+  become: true
   gather_facts: false
   tasks:
-    - name: Wait for a coordinator
+    - name: Restart a coordinator whose timer has failed
       ansible.builtin.include_role:
         name: pgleap.pgleap.coordinator
-        tasks_from: wait.yml
+        tasks_from: restart.yml

@@ -6,9 +6,10 @@ use pgleap_host::balancer::Fitness;
 use pgleap_proto::side::Side;
 use serde_json::{Value, json};
 
+use super::lag::Lag;
 use super::primaries::STALE_US;
 use super::reads::bounds::Bounds;
-use super::sampler::Sample;
+use super::sampler::{Sample, Server};
 
 /// A health endpoint, as in Patroni's REST API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,19 +66,23 @@ pub struct Verdict {
 }
 
 /// A monitored node, as the endpoints see it.
-#[derive(Debug, Clone, Copy)]
-pub struct NodeView<'a> {
+#[derive(Debug, Clone)]
+pub struct NodeView {
     /// Name of the node.
-    pub node: &'a str,
+    pub node: String,
+    /// PostgreSQL's port.
+    pub port: u32,
     /// The cluster that the node belongs to.
     pub side: Side,
+    /// The bounds of reads for a check that names none.
+    pub bounds: Bounds,
     /// The newest sample.
-    pub sample: Option<&'a Sample>,
+    pub sample: Option<Sample>,
 }
 
 /// Evaluates a health check for a node.
-pub fn evaluate(check: HealthCheck, view: NodeView<'_>, bounds: Bounds, now_us: i64) -> Verdict {
-    let fresh = view.sample.filter(|sample| now_us - sample.at_us <= STALE_US);
+pub fn evaluate(check: HealthCheck, view: &NodeView, bounds: Bounds, now_us: i64) -> Verdict {
+    let fresh = view.sample.as_ref().filter(|sample| now_us - sample.at_us <= STALE_US);
     let alive = fresh.is_some_and(|sample| sample.server.is_ok());
     let result = match fresh {
         None => Err(match view.sample {
@@ -147,7 +152,7 @@ fn replica(sample: &Sample, bounds: Bounds, now_us: i64) -> Result<(), String> {
     Ok(())
 }
 
-fn body(view: NodeView<'_>, fresh: Option<&Sample>, reason: &str, now_us: i64) -> Value {
+fn body(view: &NodeView, fresh: Option<&Sample>, reason: &str, now_us: i64) -> Value {
     let server = fresh.and_then(|sample| sample.server.as_ref().ok());
     let lag = fresh.map(|sample| &sample.lag);
     let unknown = match lag {
@@ -170,8 +175,36 @@ fn body(view: NodeView<'_>, fresh: Option<&Sample>, reason: &str, now_us: i64) -
         "lag_bytes": lag.and_then(|lag| lag.as_ref().ok()).map(|lag| lag.bytes),
         "lag_ms": lag.and_then(|lag| lag.as_ref().ok()).map(|lag| lag.ms),
         "lag_unknown": unknown,
-        "sampled_ms_ago": view.sample.map(|sample| (now_us - sample.at_us) / 1000),
+        "sampled_ms_ago": view.sample.as_ref().map(|sample| (now_us - sample.at_us) / 1000),
         "reason": Some(reason).filter(|reason| !reason.is_empty()),
+    })
+}
+
+/// Reads a response's body back, with the parts of a sample that the checks use. `None`: the agent had no sample.
+pub fn sample_of(body: &Value, now_us: i64) -> Option<Sample> {
+    let server = Server {
+        in_recovery: body["in_recovery"].as_bool()?,
+        timeline: u32::try_from(body["timeline"].as_u64()?).ok()?,
+        system_identifier: body["system_identifier"].as_str()?.parse().ok()?,
+        lsn: body["lsn"].as_str()?.parse().ok()?,
+        following: serde_json::from_value(body["following"].clone()).ok()?,
+        origins: Vec::new(),
+        confirmed: Vec::new(),
+        slots: Vec::new(),
+        receiving: Vec::new(),
+    };
+    let lag = body["lag_bytes"].as_u64().zip(body["lag_ms"].as_u64()).map(|(bytes, ms)| Lag { bytes, ms });
+    Some(Sample {
+        at_us: now_us - 1000 * body["sampled_ms_ago"].as_i64()?,
+        server: Ok(server),
+        fenced: body["fenced"].as_bool(),
+        read_only: false,
+        scheduler: None,
+        writer: [Side::Old, Side::New].into_iter().find(|side| body["writer"] == side.name()),
+        lag: lag.ok_or_else(|| body["lag_unknown"].as_str().unwrap_or_default().to_owned()),
+        awaits_resync: false,
+        marks: Vec::new(),
+        apply: Vec::new(),
     })
 }
 
@@ -180,8 +213,6 @@ mod tests {
     use pgleap_proto::Lsn;
 
     use super::*;
-    use crate::monitor::lag::Lag;
-    use crate::monitor::sampler::Server;
 
     fn sample(in_recovery: bool, writer: Side) -> Sample {
         let server = Server {
@@ -210,7 +241,11 @@ mod tests {
     }
 
     fn run_check(check: HealthCheck, sample: &Sample, bounds: Bounds, now_us: i64) -> Verdict {
-        evaluate(check, NodeView { node: "n1", side: Side::New, sample: Some(sample) }, bounds, now_us)
+        evaluate(check, &view(Some(sample.clone())), bounds, now_us)
+    }
+
+    fn view(sample: Option<Sample>) -> NodeView {
+        NodeView { node: "n1".into(), port: 5432, side: Side::New, bounds: Bounds::default(), sample }
     }
 
     fn passed(check: HealthCheck, sample: &Sample) -> bool {
@@ -270,13 +305,24 @@ mod tests {
     }
 
     #[test]
+    fn a_body_gives_back_its_sample() {
+        let unknown =
+            Sample { writer: None, fenced: None, lag: Err("why".into()), ..sample(true, Side::Old) };
+        for sample in [sample(false, Side::New), sample(true, Side::Old), unknown] {
+            let body = run_check(HealthCheck::Lag, &sample, Bounds::default(), 7_000).body;
+            assert_eq!(sample_of(&body, 7_000), Some(sample));
+        }
+        let down = Sample { server: Err("down".into()), ..sample(false, Side::New) };
+        assert_eq!(sample_of(&run_check(HealthCheck::Lag, &down, Bounds::default(), 0).body, 0), None);
+    }
+
+    #[test]
     fn a_stale_sample_counts_as_missing() {
         let leader = sample(false, Side::New);
         for check in [HealthCheck::Primary, HealthCheck::Replica, HealthCheck::ReadOnly, HealthCheck::Health]
         {
             assert!(!run_check(check, &leader, Bounds::default(), STALE_US + 1).passed, "{check:?}");
-            let view = NodeView { node: "n1", side: Side::New, sample: None };
-            assert!(!evaluate(check, view, Bounds::default(), 0).passed, "{check:?}");
+            assert!(!evaluate(check, &view(None), Bounds::default(), 0).passed, "{check:?}");
         }
         let figures = run_check(HealthCheck::Lag, &leader, Bounds::default(), STALE_US + 1);
         assert!(figures.passed && figures.body["lag_bytes"].is_null() && !figures.alive, "{figures:?}");

@@ -26,6 +26,7 @@ mod throughput;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::pg::history;
 use pgleap_host::state::events;
@@ -49,6 +50,7 @@ use crate::replication::validate::record;
 use crate::replication::wal_guard::WalGuards;
 use nodes::NodeMonitors;
 use primaries::STALE_US;
+use reads::stand_in::StandIn;
 use sampler::{Sample, Sampler};
 
 /// The agent's work between switchovers.
@@ -85,7 +87,14 @@ impl Monitor {
         if let Some(address) = config.health_listen {
             let (nodes, wal) = (monitors.clone(), wal.clone());
             let metrics = move || metrics::page(&tls, &nodes, &wal);
-            tokio::spawn(reads::http::serve(listen(address)?, monitors.clone(), metrics, ended.clone()));
+            let listener = match StandIn::find(&config.state_dir) {
+                Some(stand_in) => stand_in.relieve(address, monitors.clone()).left_future(),
+                None => std::future::ready(listen(address)?).right_future(),
+            };
+            let (nodes, stop) = (monitors.clone(), ended.clone());
+            tokio::spawn(ended.clone().run_until_cancelled_owned(async move {
+                reads::http::serve(listener.await, move || nodes.views(), metrics, stop).await;
+            }));
         }
         if let Some(address) = config.agent_check_listen {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));

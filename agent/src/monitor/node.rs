@@ -156,14 +156,14 @@ impl MonitoredNode {
         lock(&self.conditions).values().flatten().cloned().collect()
     }
 
-    /// Bounds of reads, from the node's record.
-    pub fn bounds(&self) -> Bounds {
-        let bounded = |bound: u64| Some(bound).filter(|bound| *bound > 0);
-        Bounds { bytes: bounded(self.record.max_lag_bytes), ms: bounded(self.record.max_lag_ms) }
-    }
-
     /// The node as the health checks see it.
-    pub fn view<'a>(&'a self, sample: Option<&'a Sample>) -> NodeView<'a> {
-        NodeView { node: self.name(), side: self.side, sample }
+    pub fn view(&self) -> NodeView {
+        NodeView {
+            node: self.name().to_owned(),
+            port: self.node.port,
+            side: self.side,
+            bounds: Bounds::of(&self.record),
+            sample: self.sample(),
+        }
     }
 }

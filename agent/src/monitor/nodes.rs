@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_host::state::records;
@@ -10,13 +11,19 @@ use pgleap_proto::side::Side;
 use pgleap_proto::step::KeepTraffic;
 use pgleap_proto::traffic::Cluster;
 use pgleap_system::error::{Result, required};
+use tokio::time::{Instant, interval};
 use tokio_util::sync::DropGuard;
 
+use super::health::NodeView;
 use super::node::MonitoredNode;
 use super::primaries::Primaries;
 use super::tasks;
 use crate::replication::continuity;
 use crate::replication::wal_guard::GuardedSlots;
+
+/// How long the health checks keep their last results when the agent restarts. HAProxy's usual checks of Patroni need as
+/// long to notice a change.
+pub(super) const RESTART_LIMIT: Duration = Duration::from_secs(10);
 
 /// Operation and name of a record.
 type Key = (String, String);
@@ -58,6 +65,24 @@ impl NodeMonitors {
             .map(|(monitored, _)| monitored.clone())
             .filter(|one| !one.is_early)
             .collect()
+    }
+
+    /// These nodes as the health checks see them.
+    pub(super) fn views(&self) -> Vec<NodeView> {
+        self.nodes().iter().map(|monitored| monitored.view()).collect()
+    }
+
+    /// Waits until a starting agent knows the lag of each running node, at most for [`RESTART_LIMIT`].
+    pub(super) async fn until_sampled(&self) {
+        let recorded = records::list::<KeepTraffic>(&self.host.config.state_dir);
+        let is_sampled = |(operation, name): &Key| {
+            let sample = self.node(operation, name).and_then(|monitored| monitored.sample());
+            sample.is_some_and(|sample| sample.server.is_err() || sample.lag.is_ok())
+        };
+        let (started, mut period) = (Instant::now(), interval(Duration::from_millis(50)));
+        while !recorded.iter().all(is_sampled) && started.elapsed() < RESTART_LIMIT {
+            period.tick().await;
+        }
     }
 
     /// One of these nodes.

@@ -3,7 +3,7 @@
 //! Verifies that:
 //! - during a switchover or a finish it refuses and changes nothing;
 //! - so it does for only some of the operation's hosts, and so does `install` with the new packages;
-//! - so it does if a load balancer might disconnect clients while an agent restarts;
+//! - a load balancer that checks the agents takes no server out while they restart;
 //! - no transaction fails during the update, or in the switchover, rollback and finish after it;
 //! - the release's command line works throughout;
 //! - a second run changes nothing;
@@ -44,14 +44,15 @@ async fn playbook_updates_the_newest_release_under_load() -> Result<()> {
     until_switched(&operator).await?;
     operator.pgleap(&["reverse", "ledger"])?;
 
-    let direct = connect(&login(hosts, "h1", 5432)).await?;
-    until_direct_clients(&operator, true).await?;
-    refuses(hosts, inventory.play(hosts, "upgrade", 1, &[]), "disable health").await?;
-    drop(direct);
-    until_direct_clients(&operator, false).await?;
     refuses(hosts, inventory.play(hosts, "install", 1, &[]), "playbook upgrade").await?;
     refuses(hosts, inventory.play(hosts, "upgrade", 1, &["--limit", "h1,h2"]), "leaves out h3").await?;
+    let balancer = Balancer::start(hosts).await?;
+    let session = connect(&login(hosts, "h1", Balancer::PORT)).await?;
     upgrade(hosts, inventory, 1).await?;
+    balancer.until_the_agents_respond().await?;
+    session.simple_query("SELECT 1").await.context("the session through HAProxy")?;
+    drop(session);
+    balancer.stop_without_an_outage()?;
     let again = inventory.play(hosts, "upgrade", 1, &[]).await?;
     ensure!(again.changed == 0, "a second run changes something:\n{}", again.output);
     for (verb, writer) in [("switchover", "new"), ("reverse", "old"), ("switchover", "new")] {
@@ -176,14 +177,6 @@ async fn refuses(hosts: &Hosts, play: impl Future<Output = Result<Recap>>, reaso
     Ok(())
 }
 
-async fn until_direct_clients(operator: &Operator<'_>, are_expected: bool) -> Result<()> {
-    eventually("the status to follow the direct clients", STAGE_TIMEOUT, async || {
-        let blockers = operator.operation()?["blockers"].to_string();
-        Ok((blockers.contains("direct-clients") == are_expected).then_some(()))
-    })
-    .await
-}
-
 async fn until_switched(operator: &Operator<'_>) -> Result<()> {
     eventually("the end of the switchover", STAGE_TIMEOUT, async || {
         let traffic = &operator.operation()?["traffic"];
@@ -202,6 +195,81 @@ async fn verify(hosts: &Hosts, primary: &str, record: &Record) -> Result<()> {
     ledger::verify(record, |_| login(hosts, primary, 5432)).await?.require("the new primary")?;
     println!("{} commits, each exactly once; longest gap {:?}", record.acknowledged(), record.longest_gap());
     Ok(())
+}
+
+/// HAProxy on h1, with the checks that the manual gives for writes and for reads.
+struct Balancer<'h> {
+    hosts: &'h Hosts,
+    /// How often each server had gone down at the start.
+    outages: Vec<String>,
+}
+
+impl<'h> Balancer<'h> {
+    const PORT: u16 = 5000;
+    const SOCKET: &'static str = "/run/balancer.sock";
+
+    async fn start(hosts: &'h Hosts) -> Result<Balancer<'h>> {
+        let server = |host| format!("server {host} {}:5432 check port 8009", hosts.machine(host).address);
+        hosts.machine("h1").ssh(&format!(
+            "cat >/run/balancer.cfg <<EOF
+global
+    stats socket {}
+defaults
+    mode tcp
+    timeout connect 5s
+    timeout check 5s
+    timeout client 1h
+    timeout server 1h
+listen writes
+    bind :{}
+    option httpchk GET /primary
+    default-server inter 250ms fall 2 rise 1 on-marked-down shutdown-sessions
+    {}
+backend reads
+    option httpchk GET /replica
+    default-server inter 500ms
+    {}
+EOF
+            systemd-run --quiet --unit=balancer /usr/sbin/haproxy -db -f /run/balancer.cfg",
+            Self::SOCKET,
+            Self::PORT,
+            server("h1"),
+            server("h3"),
+        ))?;
+        let outages = eventually("both servers to pass their checks", STAGE_TIMEOUT, async || {
+            let states = Self::column(hosts, "check_status")?;
+            (states == ["L7OK", "L7OK"]).then(|| Self::column(hosts, "chkdown")).transpose()
+        });
+        Ok(Balancer { hosts, outages: outages.await? })
+    }
+
+    fn column(hosts: &Hosts, name: &str) -> Result<Vec<String>> {
+        let stat = hosts.machine("h1").ssh(&format!(
+            r#"python3 -c 'import socket; s = socket.socket(socket.AF_UNIX); s.connect("{}")
+s.send(b"show stat -1 4 -1\n"); print(s.makefile().read())'"#,
+            Self::SOCKET
+        ))?;
+        let mut rows = stat.lines().filter(|line| !line.is_empty()).map(|line| line.split(','));
+        let index =
+            rows.next().and_then(|mut names| names.position(|one| one == name)).context("no column")?;
+        Ok(rows.filter_map(|mut row| row.nth(index)).map(str::to_owned).collect())
+    }
+
+    /// Only an agent has metrics; its stand-in has none.
+    async fn until_the_agents_respond(&self) -> Result<()> {
+        let metrics = r#"bash -c 'exec 3<>/dev/tcp/127.0.0.1/8009; printf "GET /metrics HTTP/1.0\r\n\r\n" >&3; cat <&3'"#;
+        eventually("the agents' own responses", STAGE_TIMEOUT, async || {
+            let pages = on_every_host(self.hosts, metrics)?;
+            Ok(pages.iter().all(|page| page.contains("pgleap_agent_info")).then_some(()))
+        })
+        .await
+    }
+
+    fn stop_without_an_outage(self) -> Result<()> {
+        let outages = Self::column(self.hosts, "chkdown")?;
+        ensure!(outages == self.outages, "servers went down {outages:?} times, not {:?}", self.outages);
+        self.hosts.machine("h1").ssh("systemctl stop balancer").map(drop)
+    }
 }
 
 /// A unit that keeps running when it is to be stopped, until the test allows that.

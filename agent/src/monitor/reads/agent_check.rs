@@ -20,10 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use pgleap_common::connection_limit::ConnectionLimit;
 use pgleap_proto::bounds::{MAX_AGENT_CHECKS, MAX_AGENT_CHECKS_OF_ONE};
+use pgleap_system::clock::now_us;
 
-use super::super::health::{HealthCheck, Verdict};
+use super::super::health::{HealthCheck, Verdict, evaluate};
 use super::super::nodes::NodeMonitors;
-use super::http::check_node;
 
 /// Time limit of the whole exchange.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +32,8 @@ const MAX_NAME_BYTES: u64 = 256;
 
 /// Answers until it is cancelled.
 pub async fn serve(listener: TcpListener, monitors: Arc<NodeMonitors>, ended: CancellationToken) {
+    // Without a response, HAProxy leaves a server as it was before the agent's restart.
+    ended.run_until_cancelled(monitors.until_sampled()).await;
     let limit = ConnectionLimit::new(MAX_AGENT_CHECKS, MAX_AGENT_CHECKS_OF_ONE);
     loop {
         let accepted = tokio::select! {
@@ -52,7 +54,7 @@ pub async fn serve(listener: TcpListener, monitors: Arc<NodeMonitors>, ended: Ca
 }
 
 async fn respond(mut stream: TcpStream, monitors: &NodeMonitors) -> std::io::Result<()> {
-    let nodes = monitors.nodes();
+    let nodes = monitors.views();
     let monitored = match nodes.as_slice() {
         [] => None,
         [only] => Some(only),
@@ -61,11 +63,12 @@ async fn respond(mut stream: TcpStream, monitors: &NodeMonitors) -> std::io::Res
             let name = tokio::time::timeout(EXCHANGE_TIMEOUT / 2, line(&mut stream))
                 .await
                 .unwrap_or(Ok(String::new()))?;
-            several.iter().find(|monitored| monitored.name() == name.trim())
+            several.iter().find(|monitored| monitored.node == name.trim())
         }
     };
-    let response = monitored
-        .map_or("down\n", |monitored| word(&check_node(monitored, HealthCheck::Replica, monitored.bounds())));
+    let response = monitored.map_or("down\n", |monitored| {
+        word(&evaluate(HealthCheck::Replica, monitored, monitored.bounds, now_us()))
+    });
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }

@@ -1,6 +1,7 @@
 //! Parses the bounds on lag that clients pass to the health endpoints: `lag=16MB`, `age=5s`.
 
 use pgleap_common::units::{parse_duration, parse_size};
+use pgleap_proto::step::KeepTraffic;
 
 /// How far a node may be behind and still serve reads. `None` accepts every known lag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -12,6 +13,12 @@ pub struct Bounds {
 }
 
 impl Bounds {
+    /// The bounds in a node's record.
+    pub fn of(record: &KeepTraffic) -> Bounds {
+        let bounded = |bound: u64| Some(bound).filter(|bound| *bound > 0);
+        Bounds { bytes: bounded(record.max_lag_bytes), ms: bounded(record.max_lag_ms) }
+    }
+
     /// Replaces these bounds by those that a query string gives.
     pub fn with_query(self, query: &str) -> Result<Bounds, String> {
         let mut bounds = self;

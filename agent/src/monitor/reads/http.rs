@@ -6,8 +6,6 @@
 //! `http-check send-state` selects one by its port. `/metrics` is for
 //! Prometheus.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -22,34 +20,31 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::super::health::{HealthCheck, Verdict, evaluate};
-use super::super::node::MonitoredNode;
-use super::super::nodes::NodeMonitors;
-use super::bounds::Bounds;
+use super::super::health::{HealthCheck, NodeView, evaluate};
 
 /// Answers until it is cancelled.
 pub async fn serve(
     listener: TcpListener,
-    monitors: Arc<NodeMonitors>,
+    nodes: impl Fn() -> Vec<NodeView> + Clone + Send + Sync + 'static,
     metrics: impl Fn() -> Page + Clone + Send + Sync + 'static,
     ended: CancellationToken,
 ) {
     let limit = ConnectionLimit::new(MAX_HEALTH_CONNECTIONS, MAX_HEALTH_CONNECTIONS_OF_ONE);
     let respond = move |request: Request<Incoming>| {
+        let nodes = nodes();
         // A node may have that name, and its health check comes first.
         let scrape = request.method() == Method::GET
             && request.uri().path() == "/metrics"
-            && find(&monitors.nodes(), "/metrics").is_err();
-        std::future::ready(if scrape { metrics().response() } else { respond(&monitors, &request) })
+            && find(&nodes, "/metrics").is_err();
+        std::future::ready(if scrape { metrics().response() } else { respond(nodes, &request) })
     };
     http_server::serve(listener, None, "health endpoints", limit, ended, respond).await;
 }
 
-fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<Bytes>> {
+fn respond<B>(mut nodes: Vec<NodeView>, request: &Request<B>) -> Response<Full<Bytes>> {
     if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
         return json_response(StatusCode::METHOD_NOT_ALLOWED, &json!({"reason": "use GET, HEAD or OPTIONS"}));
     }
-    let mut nodes = monitors.nodes();
     let state = request
         .headers()
         .get("x-haproxy-server-state")
@@ -59,13 +54,13 @@ fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<By
         state.split(';').find_map(|part| part.trim().strip_prefix("port=")?.parse::<u32>().ok())
         && find(&nodes, request.uri().path()).is_err()
     {
-        nodes.retain(|monitored| monitored.record.node.as_ref().is_some_and(|node| node.port == port));
+        nodes.retain(|monitored| monitored.port == port);
     }
     let (status, body) = match find(&nodes, request.uri().path()) {
         Ok((monitored, check)) => {
-            match monitored.bounds().with_query(request.uri().query().unwrap_or_default()) {
+            match monitored.bounds.with_query(request.uri().query().unwrap_or_default()) {
                 Ok(bounds) => {
-                    let verdict = check_node(monitored, check, bounds);
+                    let verdict = evaluate(check, monitored, bounds, now_us());
                     let passed =
                         if verdict.passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
                     let mut response = json_response(passed, &verdict.body);
@@ -84,12 +79,6 @@ fn respond<B>(monitors: &NodeMonitors, request: &Request<B>) -> Response<Full<By
     json_response(status, &body)
 }
 
-/// Evaluates a health check for a monitored node.
-pub(super) fn check_node(monitored: &MonitoredNode, check: HealthCheck, bounds: Bounds) -> Verdict {
-    let sample = monitored.sample();
-    evaluate(check, monitored.view(sample.as_ref()), bounds, now_us())
-}
-
 fn json_response(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
     *response.status_mut() = status;
@@ -100,10 +89,7 @@ fn json_response(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
 }
 
 /// The node and the check that a path stands for.
-fn find<'k>(
-    nodes: &'k [Arc<MonitoredNode>],
-    path: &str,
-) -> Result<(&'k MonitoredNode, HealthCheck), (StatusCode, String)> {
+fn find<'k>(nodes: &'k [NodeView], path: &str) -> Result<(&'k NodeView, HealthCheck), (StatusCode, String)> {
     let path = path.trim_start_matches('/');
     let unknown = || {
         (
@@ -114,21 +100,22 @@ fn find<'k>(
     let (node, check) = match path.split_once('/') {
         Some((node, check)) => (Some(node), check),
         // A path with only a node asks the same as "/".
-        None if HealthCheck::of(path).is_none() && nodes.iter().any(|monitored| monitored.name() == path) => {
+        None if HealthCheck::of(path).is_none() && nodes.iter().any(|monitored| monitored.node == path) => {
             (Some(path), "")
         }
         None => (None, path),
     };
     let check = HealthCheck::of(check).ok_or_else(unknown)?;
     match (node, nodes) {
-        (Some(node), _) => match nodes.iter().find(|monitored| monitored.name() == node) {
+        (Some(node), _) => match nodes.iter().find(|monitored| monitored.node == node) {
             Some(monitored) => Ok((monitored, check)),
             None => Err((StatusCode::NOT_FOUND, format!("this agent does not monitor node \"{node}\""))),
         },
         (None, [monitored]) => Ok((monitored, check)),
         (None, []) => Err((StatusCode::SERVICE_UNAVAILABLE, "this agent monitors no node".to_owned())),
         (None, several) => {
-            let names = several.iter().map(|monitored| monitored.name()).collect::<Vec<_>>().join(", ");
+            let names =
+                several.iter().map(|monitored| monitored.node.as_str()).collect::<Vec<_>>().join(", ");
             Err((
                 StatusCode::NOT_FOUND,
                 format!("this agent monitors several nodes: use /NODE/replica with one of {names}"),

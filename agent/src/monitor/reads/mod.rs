@@ -3,3 +3,4 @@
 pub(super) mod agent_check;
 pub(super) mod bounds;
 pub(super) mod http;
+pub mod stand_in;

@@ -15,4 +15,6 @@
   ansible.builtin.set_fact:
     coordinator_is_replaced: >-
       {{ (coordinator_running.stat.lnk_target | default('')).endswith(' (deleted)')
-      or coordinator_package_changed }}
+      or coordinator_package_changed
+      and coordinator_unit.status.MainPID == coordinator_first_pid | default(coordinator_unit.status.MainPID) }}
+    coordinator_first_pid: "{{ coordinator_first_pid | default(coordinator_unit.status.MainPID) }}"
