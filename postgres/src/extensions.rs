@@ -1,5 +1,7 @@
 //! What extensions consist of.
 
+use std::collections::BTreeSet;
+
 use tokio_postgres::types::Json;
 use tokio_postgres::{Error, Row};
 
@@ -30,11 +32,38 @@ pub use content_of_extensions;
 
 const MEMBERS: &str = include_str!("extension_members.sql");
 
-/// Runs the update of an extension in a transaction. If its script replaces a function or a view, the replacement gets
-/// the same grants and revocations. After an error, the session is unusable.
-pub async fn keeping_privileges(session: &Session, extension: &str, update: &str) -> Result<(), Error> {
+const STORED_COLUMNS: &str = include_str!("stored_columns.sql");
+
+/// Runs the update of an extension in a transaction, which the caller has to end. Returns the columns of existing tables
+/// that it has added, dropped, or given another representation.
+pub async fn begin_update(session: &Session, extension: &str, update: &str) -> Result<Vec<String>, Error> {
+    session.batch_execute("BEGIN").await?;
+    let before = stored_columns(session).await?;
+    keeping_privileges(session, extension, update).await?;
+    let mut after = stored_columns(session).await?;
+    let tables = BTreeSet::from_iter(before.iter().map(|column| &column.table));
+    after.retain(|column| tables.contains(&column.table));
+    let changed =
+        before.symmetric_difference(&after).map(|column| format!("{}.{}", column.table, column.name));
+    Ok(BTreeSet::from_iter(changed).into_iter().collect())
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StoredColumn {
+    table: String,
+    name: String,
+    representation: String,
+}
+
+async fn stored_columns(session: &Session) -> Result<BTreeSet<StoredColumn>, Error> {
+    let column = |row: &Row| StoredColumn { table: row.get(0), name: row.get(1), representation: row.get(2) };
+    Ok(session.query(STORED_COLUMNS, &[]).await?.iter().map(column).collect())
+}
+
+/// If the update replaces a function or a view, the replacement gets the same grants and revocations.
+async fn keeping_privileges(session: &Session, extension: &str, update: &str) -> Result<(), Error> {
     let before = session.query(MEMBERS, &[&extension]).await?;
-    session.batch_execute(&format!("BEGIN; {update}")).await?;
+    session.batch_execute(update).await?;
     let after = session.query(MEMBERS, &[&extension]).await?;
     for old in &before {
         let is_successor = |new: &&Row| {
@@ -51,5 +80,5 @@ pub async fn keeping_privileges(session: &Session, extension: &str, update: &str
             }
         }
     }
-    session.batch_execute("COMMIT").await
+    Ok(())
 }

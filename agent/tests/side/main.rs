@@ -18,6 +18,7 @@ mod definitions;
 mod details;
 mod dumps;
 mod encodings;
+mod extension_updates;
 mod failover;
 mod fence;
 mod gaps;

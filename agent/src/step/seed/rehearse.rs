@@ -12,7 +12,7 @@
 //!
 //! The agent creates the scratch cluster while it dumps the schema, since neither needs the other.
 //!
-//! Then it writes some real rows into tables whose indexes, constraints or generated columns call functions
+//! Then it updates the extensions, and writes some real rows into tables whose indexes, constraints or generated columns call functions
 //! of users.
 //!
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
@@ -253,6 +253,8 @@ async fn restore(
     }
     let (failures, place) = restored?;
     check_restore(node, upstream, old, &failures, &place)?;
+    let libraries = old.libraries.as_deref().unwrap_or_default();
+    Box::pin(crate::step::upgrade::update_extensions::rehearse(cx, scratch, libraries)).await?;
     write_sample_rows(cx, node, upstream, old, scratch).await.map(|()| fingerprint)
 }
 

@@ -5,31 +5,43 @@
 //! where nothing can be lost by it: the extension has no rows and no privileges of users, and nothing depends
 //! on it.
 //!
+//! An update is rolled back if it fails, or if it changes the columns of a table or how their values are stored. Such a
+//! script may leave values that read differently, and the other cluster could not replicate the table.
+//!
 //! The step reports and leaves two kinds of extensions:
-//! - The new binaries still provide the installed version, so that pair is supported.
+//! - It cannot be updated, and the new binaries still provide the installed version, so that pair is supported.
 //! - It has tables and no library, such as `pg_partman`. Its rows replicate in both directions, and an update could
 //!   change the tables on one cluster only. So does pg_cron unless it is preloaded, because its update would fail.
 //!
 //! Otherwise the step fails. With old SQL definitions and a new library, results can be wrong without an
-//! error, and this is the last moment to fix that before anyone uses the new cluster.
+//! error, and this is the last moment to fix that before anyone uses the new cluster. The
+//! rehearsal runs the same updates, so `check` finds it first.
 
 use async_trait::async_trait;
 use pgleap_common::extensions::{self, Decision};
 use pgleap_common::units::count;
-use pgleap_postgres::extensions::{content_of_extensions, keeping_privileges};
+use pgleap_host::upgrade::scratch::Scratch;
+use pgleap_postgres::extensions::{begin_update, content_of_extensions};
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, UpdateExtensions};
 use pgleap_system::context::Context;
 use pgleap_system::error::required;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
-use tokio_postgres::error::SqlState;
 
 use crate::replication::copy::remote::instance::databases;
 use crate::step::{Probe, Step};
 
 /// See [`UpdateExtensions`].
 pub struct UpdateExtensionsStep(pub UpdateExtensions);
+
+/// Whether the tables have their rows when the extensions are updated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rows {
+    Stored,
+    /// They arrive later as text, so a type may change.
+    ToBeCopied,
+}
 
 /// An extension whose version is not the default.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +65,33 @@ impl Outdated {
         let (name, schema) = (sql::ident(&self.name), sql::ident(&self.schema));
         let owner = sql::ident(&self.owner);
         format!("DROP EXTENSION {name}; SET LOCAL ROLE {owner}; CREATE EXTENSION {name} SCHEMA {schema}")
+    }
+
+    /// Updates or recreates the extension, and then runs `end`. Returns why it has rolled back instead.
+    async fn attempt(&self, node: &Node, rows: Rows, end: &str) -> Result<Option<String>> {
+        let statement = match self.decide() {
+            Decision::Recreate => self.recreate(),
+            _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&self.name)),
+        };
+        let session = sql::connect(node, &self.database).await?;
+        let obstacle = match begin_update(&session, &self.name, &statement).await {
+            Ok(columns) if columns.is_empty() || rows == Rows::ToBeCopied => None,
+            Ok(columns) => Some(format!("the update would change these columns: {}", columns.join(", "))),
+            Err(error) => match error.as_db_error() {
+                Some(refusal) => Some(format!(
+                    "the update fails: {}{}",
+                    refusal.message(),
+                    refusal
+                        .detail()
+                        .map(|detail| format!(" ({})", detail.replace('\n', "; ")))
+                        .unwrap_or_default()
+                )),
+                None => return Err(error).with_context(|| self.describe()),
+            },
+        };
+        let end = if obstacle.is_some() { "ROLLBACK" } else { end };
+        session.batch_execute(end).await.with_context(|| self.describe())?;
+        Ok(obstacle)
     }
 
     fn describe(&self) -> String {
@@ -88,19 +127,16 @@ const OUTDATED: &str = concat!(
 #[async_trait]
 impl Step for UpdateExtensionsStep {
     async fn probe(&self, _cx: &Context) -> Result<Probe> {
-        let outdated = self.outdated().await?;
-        let settled = outdated.iter().all(|extension| extension.decide() == Decision::Leave);
-        Ok(if settled { Probe::Done(Output::default()) } else { Probe::Ready })
+        Ok(if self.unsettled().await?.is_none() { Probe::Done(Output::default()) } else { Probe::Ready })
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
         let node = required(&self.0.node, "node")?;
-        update(cx, node, &self.outdated().await?, |_| false).await
+        update(cx, node, &outdated(node).await?, Rows::Stored).await
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        let left = self.outdated().await?;
-        match left.iter().find(|extension| extension.decide() != Decision::Leave) {
+        match self.unsettled().await? {
             None => Ok(Output::default()),
             Some(extension) => Err(StepError::new(
                 Code::ExtensionUpdateFailed,
@@ -117,88 +153,81 @@ impl Step for UpdateExtensionsStep {
 }
 
 impl UpdateExtensionsStep {
-    /// Outdated extensions in all databases that accept connections, whatever the request names: templates
-    /// have extensions, too.
-    async fn outdated(&self) -> Result<Vec<Outdated>> {
+    /// An extension that the step would not leave as it is.
+    async fn unsettled(&self) -> Result<Option<Outdated>> {
         let node = required(&self.0.node, "node")?;
-        let mut found = Vec::new();
-        for database in databases(&sql::connect_any(node).await?).await? {
-            found.extend(outdated_in(node, &database).await?);
-        }
-        Ok(found)
-    }
-}
-
-/// A logical copy updates before it builds indexes. If users' objects prevent that, it keeps a version that the new
-/// binaries provide.
-pub(in crate::step) async fn before_copy(cx: &Context, node: &Node, database: &str) -> Result<()> {
-    update(cx, node, &outdated_in(node, database).await?, |extension| extension.facts.provided).await
-}
-
-async fn update(
-    cx: &Context,
-    node: &Node,
-    outdated: &[Outdated],
-    may_stay: fn(&Outdated) -> bool,
-) -> Result<()> {
-    let total = outdated.len() as u64;
-    let mut failed = Vec::new();
-    for (number, extension) in outdated.iter().enumerate() {
-        cx.report.progress(number as u64, total, "extensions", extension.describe());
-        match extension.decide() {
-            Decision::Leave => cx.report.log(
-                "pgleap",
-                format!("{} is not updated; update it after \"pgleap finish\"", extension.describe()),
-            ),
-            Decision::Refuse => failed.push(format!(
-                "{}: the new binaries provide neither this version nor an update path, and \
-                     recreating the extension would lose rows or privileges",
-                extension.describe()
-            )),
-            decision => {
-                let session = sql::connect(node, &extension.database).await?;
-                let statement = match decision {
-                    Decision::Recreate => extension.recreate(),
-                    _ => format!("ALTER EXTENSION {} UPDATE", sql::ident(&extension.name)),
-                };
-                match keeping_privileges(&session, &extension.name, &statement)
-                    .await
-                    .with_context(|| extension.describe())
-                {
-                    Ok(()) => cx.report.log(
-                        "pgleap",
-                        format!("executed {statement} in database \"{}\"", extension.database),
-                    ),
-                    Err(error)
-                        if may_stay(extension)
-                            && error.has_sqlstate(&SqlState::DEPENDENT_OBJECTS_STILL_EXIST) =>
-                    {
-                        cx.report.log("pgleap", format!("did not update {}", error.message));
-                    }
-                    Err(error) => failed.push(error.to_string()),
-                }
+        for extension in outdated(node).await? {
+            let stays = extension.decide() == Decision::Leave
+                || extension.facts.provided
+                    && extension.attempt(node, Rows::Stored, "ROLLBACK").await?.is_some();
+            if !stays {
+                return Ok(Some(extension));
             }
         }
+        Ok(None)
     }
-    match failed.first() {
-        None => Ok(()),
-        Some(first) => Err(StepError::new(
-            Code::ExtensionUpdateFailed,
-            format!(
-                "could not update {} on node {} on host {}",
-                count(failed.len(), "extension", "extensions"),
-                node.name,
-                node.host
-            ),
+}
+
+/// Outdated extensions in all databases that accept connections, whatever the request names: templates have
+/// extensions, too.
+async fn outdated(node: &Node) -> Result<Vec<Outdated>> {
+    let mut found = Vec::new();
+    for database in databases(&sql::connect_any(node).await?).await? {
+        found.extend(outdated_in(node, &database).await?);
+    }
+    Ok(found)
+}
+
+/// A logical copy updates before it loads the rows and builds indexes.
+pub(in crate::step) async fn before_copy(cx: &Context, node: &Node, database: &str) -> Result<()> {
+    update(cx, node, &outdated_in(node, database).await?, Rows::ToBeCopied).await
+}
+
+/// Runs the step's updates in the scratch cluster, which has the restored schema.
+pub(in crate::step) async fn rehearse(cx: &Context, scratch: &Scratch, libraries: &str) -> Result<()> {
+    let outdated = outdated(&scratch.node).await?;
+    if outdated.iter().all(|extension| extension.decide() == Decision::Leave) {
+        return Ok(());
+    }
+    scratch.restart_normally(libraries).await?;
+    update(cx, &scratch.node, &outdated, Rows::Stored).await
+}
+
+async fn update(cx: &Context, node: &Node, outdated: &[Outdated], rows: Rows) -> Result<()> {
+    let mut failed = Vec::new();
+    for (number, extension) in (0..).zip(outdated) {
+        let described = extension.describe();
+        cx.report.progress(number, outdated.len() as u64, "extensions", &described);
+        let stays = |why: &str| {
+            cx.report
+                .log("pgleap", format!("{described} is not updated{why}; update it after \"pgleap finish\""));
+        };
+        match extension.decide() {
+            Decision::Leave => stays(""),
+            Decision::Refuse => failed.push(format!(
+                "{described}: the new binaries provide neither this version nor an update path, and \
+                 recreating the extension would lose rows or privileges"
+            )),
+            Decision::Update | Decision::Recreate => match extension.attempt(node, rows, "COMMIT").await? {
+                None => cx.report.log("pgleap", format!("updated {described}")),
+                Some(obstacle) if extension.facts.provided => stays(&format!(", because {obstacle}")),
+                Some(obstacle) => failed.push(format!("{described}: {obstacle}")),
+            },
+        }
+    }
+    let Some(first) = failed.first() else { return Ok(()) };
+    let message = format!(
+        "could not update {} for PostgreSQL {}",
+        count(failed.len(), "extension", "extensions"),
+        node.major
+    );
+    Err(StepError::new(Code::ExtensionUpdateFailed, format!("{message}: {}", first.trim_end_matches('.')))
+        .with_detail(format!("The binaries in \"{}\" on host {} lack the installed version.", node.bin_dir, node.host))
+        .with_hint(
+            "Install the same version of the extension for both major versions. If that is a later one, update the \
+             extension on the old cluster first, as its manual describes. Drop it if it is unused.",
         )
-        .with_detail(format!("First failure: {}.", first.trim_end_matches('.')))
-        .with_hint(format!(
-            "Install a package of the extension for PostgreSQL {} that is at least as recent \
-                     as the old cluster's, or update or drop the extension manually, then retry.",
-            node.major
-        ))
-        .with_evidence(failed)),
-    }
+        .with_evidence(failed))
 }
 
 async fn outdated_in(node: &Node, database: &str) -> Result<Vec<Outdated>> {
