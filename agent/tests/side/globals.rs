@@ -115,6 +115,41 @@ fn changes_until_the_last_moment_count_when_the_other_cluster_opens() {
 }
 
 #[test]
+fn restrictions_survive_a_switchover_and_a_rollback() {
+    scenario("globals::restrictions_survive_a_switchover_and_a_rollback", async || {
+        let pair = Pair::new(15, 18).await;
+        let privileges = [
+            "SET ON PARAMETER session_replication_role",
+            "ALTER SYSTEM ON PARAMETER \"my.own\"",
+            "CREATE ON TABLESPACE pg_default",
+        ];
+        let state = "SELECT concat(has_parameter_privilege('client', 'session_replication_role', 'SET'), \
+            has_parameter_privilege('client', 'my.own', 'ALTER SYSTEM'), \
+            has_tablespace_privilege('client', 'pg_default', 'CREATE'), ' ', \
+            (SELECT setconfig FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
+             WHERE datname = 'template1' AND setrole = 0))";
+        for (source, verb, read_only, expected) in [
+            (Side::Old, "GRANT % TO", "SET % = on", "ttt {default_transaction_read_only=on}"),
+            (Side::New, "REVOKE % FROM", "RESET %", "fff"),
+        ] {
+            let from = pair.server(source);
+            for privilege in privileges {
+                from.sql("app", &format!("{} client", verb.replace('%', privilege)));
+            }
+            from.sql(
+                "app",
+                &format!(
+                    "ALTER DATABASE template1 {}",
+                    read_only.replace('%', "default_transaction_read_only")
+                ),
+            );
+            pair.switch(source).await;
+            assert_eq!(value(pair.server(other(source)), state).trim(), expected);
+        }
+    });
+}
+
+#[test]
 fn conflict_with_replayed_ddl_blocks_only_the_last_merge() {
     scenario("globals::conflict_with_replayed_ddl_blocks_only_the_last_merge", async || {
         let pair = Pair::new(15, 18).await;

@@ -229,6 +229,9 @@ pub const READ_ONLY: &str = "default_transaction_read_only";
 /// The setting next to it, which names the operation that closed the database.
 pub const CLOSED_FOR: &str = "pgleap.closed";
 
+/// The setting that keeps the database's own value of [`READ_ONLY`] while it is closed.
+pub const SAVED_READ_ONLY: &str = "pgleap.found";
+
 /// Closes a database to writes for an operation.
 pub fn close_database(database: &str, operation: &str) -> [String; 2] {
     [set_of_database(database, READ_ONLY, "on"), set_of_database(database, CLOSED_FOR, operation)]

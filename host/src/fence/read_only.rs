@@ -14,15 +14,14 @@
 //! that they fire may write.
 
 use pgleap_common::quote::{ident, literal};
-use pgleap_common::statements::{CLOSED_FOR as MARK, READ_ONLY as LOCK, close_database, set_of_database};
+use pgleap_common::statements::{
+    CLOSED_FOR as MARK, READ_ONLY as LOCK, SAVED_READ_ONLY as SAVED_VALUE, close_database, set_of_database,
+};
 use pgleap_postgres::sql::Session;
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::Row;
 
 use crate::pg::hba::Rewind;
-
-/// Keeps the value that the database's owner had set for the lock's setting.
-const SAVED_VALUE: &str = "pgleap.found";
 
 /// Longest wait for a session that drops or alters one of the databases at this moment.
 const LOCK_TIMEOUT: &str = "2s";

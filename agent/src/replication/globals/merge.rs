@@ -102,6 +102,15 @@ fn needs_nothing(key: &Key, was: Option<&Value>, theirs: &State, ours: &State) -
             true
         }
         Key::System(_) => false,
+        // Tablespaces themselves are not replicated.
+        Key::Tablespace(_) => true,
+        Key::TablespacePrivilege { tablespace, .. }
+            if [theirs, ours]
+                .iter()
+                .any(|state| !state.contains_key(&Key::Tablespace(tablespace.clone()))) =>
+        {
+            true
+        }
         // Only `crate::databases` creates and drops databases.
         _ if key.database().is_some_and(|database| lacks(theirs, database) || lacks(ours, database)) => true,
         _ => ours.get(key) == theirs.get(key),

@@ -1,5 +1,6 @@
 //! Replicates global objects from the publisher's agent to the subscriber's agent: roles, passwords,
-//! memberships, role and database settings, database owners and privileges, and `ALTER SYSTEM`. None of them
+//! memberships, role and database settings, database owners, privileges on databases, tablespaces and
+//! parameters, and `ALTER SYSTEM`. None of them
 //! is written to a table. `docs/design/ddl.md` explains the design.
 //!
 //! | file | job |

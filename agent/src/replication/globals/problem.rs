@@ -39,7 +39,14 @@ impl Problem {
             Key::DatabaseLimit(database) => {
                 ("ALTER DATABASE", format!("{} (CONNECTION LIMIT)", ident(database)))
             }
-            Key::Membership { .. } | Key::DatabasePrivilege { .. } => {
+            Key::DatabaseReadOnly(database) => {
+                ("ALTER DATABASE", format!("{} (default_transaction_read_only)", ident(database)))
+            }
+            Key::Tablespace(name) => ("a change", format!("tablespace {}", ident(name))),
+            Key::Membership { .. }
+            | Key::DatabasePrivilege { .. }
+            | Key::TablespacePrivilege { .. }
+            | Key::ParameterPrivilege { .. } => {
                 let (what, grantee) = granted(key).unwrap_or_default();
                 ("GRANT or REVOKE", format!("{what} for {grantee}"))
             }

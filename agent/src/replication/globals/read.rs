@@ -36,6 +36,7 @@ const REMOTE_SOURCES: [&str; 2] = [
     concat!("pg_roles WHERE NOT ", pgleap_postgres::is_pgleaps_role!()),
     concat!("pg_database WHERE NOT ", pgleap_postgres::is_providers_database!()),
 ];
+const NO_PARAMETERS: &str = "(SELECT NULL::text AS parname, NULL::aclitem[] AS paracl) AS none";
 /// PostgreSQL 9.6 can store a password as plain text. It is read as its MD5 verifier, which all versions accept.
 const ROLES_BEFORE_10: &str = "(SELECT oid, rolname, rolbypassrls, rolcanlogin, rolconnlimit, rolcreatedb, \
       rolcreaterole, rolinherit, rolreplication, rolsuper, rolvaliduntil, \
@@ -68,7 +69,12 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
     let mut snapshot = Snapshot { major: node.major, login: node.superuser.clone(), ..Snapshot::default() };
     let [roles, databases] = if node.is_remote() { REMOTE_SOURCES } else { LOCAL_SOURCES };
     let roles = if session.version().has(Feature::Scram) { roles } else { ROLES_BEFORE_10 };
-    let sql = include_str!("read.sql").replace("{roles}", roles).replace("{databases}", databases);
+    let parameters =
+        if session.version().has(Feature::ParameterPrivileges) { "pg_parameter_acl" } else { NO_PARAMETERS };
+    let sql = include_str!("read.sql")
+        .replace("{roles}", roles)
+        .replace("{databases}", databases)
+        .replace("{parameters}", parameters);
     let mut rows = session.fetch(&unfenced(session, &sql), &[]).await.with_context(context)?;
     // This makes the server parse all its configuration files, which takes as long as the rest.
     if !node.is_remote() && may_be_altered(node.local_host()?.data_dir()) {
@@ -79,6 +85,7 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
         let Json(mut value) = row.try_get(1).with_context(context)?;
         match (&mut key, &value) {
             (Key::Property(_, Property::Password), _) if node.is_remote() => continue,
+            (key, _) if node.is_remote() && key.needs_superuser() => continue,
             (Key::Setting { name, .. } | Key::System(name), _)
                 if node.pglogical && is_for_pglogical(name) =>
             {

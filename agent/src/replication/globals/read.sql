@@ -67,3 +67,28 @@ FROM databases d
   LEFT JOIN roles r ON r.oid = a.grantee
 WHERE a.grantee = 0 OR r.oid IS NOT NULL
 GROUP BY datname, r.rolname, a.privilege_type
+UNION ALL
+SELECT json_build_object('DatabaseReadOnly', datname), json_build_object('Text', value), NULL
+FROM databases d
+  JOIN pg_db_role_setting s ON s.setdatabase = d.oid AND s.setrole = 0
+  CROSS JOIN pg_options_to_table(s.setconfig) AS entry(name, value)
+WHERE name = CASE WHEN EXISTS (SELECT FROM unnest(s.setconfig) AS mark WHERE mark LIKE 'pgleap.closed=%')
+  THEN 'pgleap.found' ELSE 'default_transaction_read_only' END
+UNION ALL
+SELECT json_build_object('Tablespace', spcname), '"On"', NULL FROM pg_tablespace
+UNION ALL
+SELECT json_build_object('TablespacePrivilege', json_build_object('tablespace', spcname, 'grantee', r.rolname)),
+  json_build_object('Privilege', json_build_object('grantable', bool_or(a.is_grantable))),
+  array_agg(pg_get_userbyid(a.grantor)::text) FILTER (WHERE a.grantor <> spcowner)
+FROM pg_tablespace CROSS JOIN aclexplode(spcacl) AS a LEFT JOIN roles r ON r.oid = a.grantee
+WHERE a.grantee <> spcowner AND (a.grantee = 0 OR r.oid IS NOT NULL)
+GROUP BY spcname, r.rolname
+UNION ALL
+-- The bootstrap superuser counts as the owner of all parameters.
+SELECT json_build_object(
+    'ParameterPrivilege', json_build_object('parameter', parname, 'grantee', r.rolname, 'privilege', a.privilege_type)),
+  json_build_object('Privilege', json_build_object('grantable', bool_or(a.is_grantable))),
+  array_agg(pg_get_userbyid(a.grantor)::text) FILTER (WHERE a.grantor <> 10)
+FROM {parameters} CROSS JOIN aclexplode(paracl) AS a LEFT JOIN roles r ON r.oid = a.grantee
+WHERE a.grantee <> 10 AND (a.grantee = 0 OR r.oid IS NOT NULL)
+GROUP BY parname, r.rolname, a.privilege_type

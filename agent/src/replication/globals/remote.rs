@@ -129,7 +129,7 @@ pub fn rule(key: &Key, publisher: &Snapshot, own: &Snapshot) -> Rule {
     };
     let names_login = own.is_remote && key.roles().any(|role| *role == own.login);
     match (key, value) {
-        _ if key.roles().any(is_unshared) => Rule::Ignore,
+        _ if key.needs_superuser() || key.roles().any(is_unshared) => Rule::Ignore,
         (_, Some(Value::Role(owner))) if is_unshared(owner) => Rule::Ignore,
         (Key::Membership { role, member }, Some(Value::Membership { inherit: true, .. }))
             if names_login && *member == own.login && publisher.state.has_role(role) =>

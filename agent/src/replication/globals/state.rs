@@ -35,6 +35,20 @@ pub enum Key {
         grantee: Option<String>,
         privilege: Privilege,
     },
+    /// A database's own `default_transaction_read_only`, for which the fence has a place while it overrides it.
+    DatabaseReadOnly(String),
+    /// Only says that it exists.
+    Tablespace(String),
+    /// `CREATE`, of a role other than the owner.
+    TablespacePrivilege {
+        tablespace: String,
+        grantee: Option<String>,
+    },
+    ParameterPrivilege {
+        parameter: String,
+        grantee: Option<String>,
+        privilege: Privilege,
+    },
     /// An entry of `postgresql.auto.conf`.
     System(String),
 }
@@ -55,13 +69,16 @@ pub enum Property {
     Comment,
 }
 
-/// A privilege on a database.
+/// A privilege on a database or a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Privilege {
     Connect,
     Create,
     Temporary,
+    Set,
+    #[serde(rename = "ALTER SYSTEM")]
+    AlterSystem,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,8 +112,15 @@ impl Key {
         let roles = match self {
             Key::Role(role) | Key::Property(role, _) => [Some(role), None],
             Key::Membership { role, member } => [Some(role), Some(member)],
-            Key::Setting { role, .. } | Key::DatabasePrivilege { grantee: role, .. } => [role.as_ref(), None],
-            Key::DatabaseOwner(_) | Key::DatabaseLimit(_) | Key::System(_) => [None, None],
+            Key::Setting { role, .. }
+            | Key::DatabasePrivilege { grantee: role, .. }
+            | Key::TablespacePrivilege { grantee: role, .. }
+            | Key::ParameterPrivilege { grantee: role, .. } => [role.as_ref(), None],
+            Key::DatabaseOwner(_)
+            | Key::DatabaseLimit(_)
+            | Key::DatabaseReadOnly(_)
+            | Key::Tablespace(_)
+            | Key::System(_) => [None, None],
         };
         roles.into_iter().flatten()
     }
@@ -107,12 +131,30 @@ impl Key {
         match &mut key {
             Key::Role(role) | Key::Property(role, _) => *role = rename(role),
             Key::Membership { role, member } => (*role, *member) = (rename(role), rename(member)),
-            Key::Setting { role, .. } | Key::DatabasePrivilege { grantee: role, .. } => {
+            Key::Setting { role, .. }
+            | Key::DatabasePrivilege { grantee: role, .. }
+            | Key::TablespacePrivilege { grantee: role, .. }
+            | Key::ParameterPrivilege { grantee: role, .. } => {
                 *role = role.as_ref().map(rename);
             }
-            Key::DatabaseOwner(_) | Key::DatabaseLimit(_) | Key::System(_) => {}
+            Key::DatabaseOwner(_)
+            | Key::DatabaseLimit(_)
+            | Key::DatabaseReadOnly(_)
+            | Key::Tablespace(_)
+            | Key::System(_) => {}
         }
         key
+    }
+
+    /// Whether only a superuser can read or change it.
+    pub fn needs_superuser(&self) -> bool {
+        matches!(
+            self,
+            Key::DatabaseReadOnly(_)
+                | Key::Tablespace(_)
+                | Key::TablespacePrivilege { .. }
+                | Key::ParameterPrivilege { .. }
+        )
     }
 
     /// The database that the key names.
@@ -121,8 +163,15 @@ impl Key {
             Key::Setting { database, .. } => database.as_ref(),
             Key::DatabaseOwner(database)
             | Key::DatabaseLimit(database)
+            | Key::DatabaseReadOnly(database)
             | Key::DatabasePrivilege { database, .. } => Some(database),
-            Key::Role(_) | Key::Property(..) | Key::Membership { .. } | Key::System(_) => None,
+            Key::Role(_)
+            | Key::Property(..)
+            | Key::Membership { .. }
+            | Key::Tablespace(_)
+            | Key::TablespacePrivilege { .. }
+            | Key::ParameterPrivilege { .. }
+            | Key::System(_) => None,
         }
     }
 }

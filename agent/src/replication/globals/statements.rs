@@ -2,6 +2,7 @@
 //! them is quoted.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::SAVED_READ_ONLY;
 use pgleap_host::upgrade::altered_settings::translated;
 use pgleap_postgres::setting_syntax;
 use pgleap_postgres::sql::{ident, literal};
@@ -52,7 +53,15 @@ pub fn change(key: &Key, base: &State, publisher: &Snapshot, own: &Snapshot) -> 
             });
             alter.into_iter().chain(kept.filter_map(|(key, value)| grant(key, value, own.major))).collect()
         }
-        Key::Membership { .. } | Key::DatabasePrivilege { .. } => {
+        // The fence gives the database this value when it is opened.
+        Key::DatabaseReadOnly(database) => vec![match constant(value) {
+            Some(value) => format!("ALTER DATABASE {} SET {SAVED_READ_ONLY} TO {value}", ident(database)),
+            None => format!("ALTER DATABASE {} RESET {SAVED_READ_ONLY}", ident(database)),
+        }],
+        Key::Membership { .. }
+        | Key::DatabasePrivilege { .. }
+        | Key::TablespacePrivilege { .. }
+        | Key::ParameterPrivilege { .. } => {
             let mut statements = Vec::new();
             if own.state.contains_key(key) {
                 // REVOKE cascades to what the grantee has granted, so the superuser grants that again first.
@@ -66,7 +75,7 @@ pub fn change(key: &Key, base: &State, publisher: &Snapshot, own: &Snapshot) -> 
             statements.extend(value.and_then(|value| grant(key, value, own.major)));
             statements
         }
-        Key::System(_) => Vec::new(),
+        Key::Tablespace(_) | Key::System(_) => Vec::new(),
     }
 }
 
@@ -105,19 +114,27 @@ fn set_property(role: &str, property: Property, value: Option<&Value>, verifier:
 
 /// What is granted, and to whom.
 pub fn granted(key: &Key) -> Option<(String, String)> {
-    match key {
-        Key::Membership { role, member } => Some((ident(role), ident(member))),
+    let keyword = |privilege: &Privilege| match privilege {
+        Privilege::Connect => "CONNECT",
+        Privilege::Create => "CREATE",
+        Privilege::Temporary => "TEMPORARY",
+        Privilege::Set => "SET",
+        Privilege::AlterSystem => "ALTER SYSTEM",
+    };
+    let (what, grantee) = match key {
+        Key::Membership { role, member } => return Some((ident(role), ident(member))),
         Key::DatabasePrivilege { database, grantee, privilege } => {
-            let privilege = match privilege {
-                Privilege::Connect => "CONNECT",
-                Privilege::Create => "CREATE",
-                Privilege::Temporary => "TEMPORARY",
-            };
-            let grantee = grantee.as_deref().map_or_else(|| "PUBLIC".to_owned(), ident);
-            Some((format!("{privilege} ON DATABASE {}", ident(database)), grantee))
+            (format!("{} ON DATABASE {}", keyword(privilege), ident(database)), grantee)
         }
-        _ => None,
-    }
+        Key::TablespacePrivilege { tablespace, grantee } => {
+            (format!("CREATE ON TABLESPACE {}", ident(tablespace)), grantee)
+        }
+        Key::ParameterPrivilege { parameter, grantee, privilege } => {
+            (format!("{} ON PARAMETER {}", keyword(privilege), setting_syntax::name(parameter)), grantee)
+        }
+        _ => return None,
+    };
+    Some((what, grantee.as_deref().map_or_else(|| "PUBLIC".to_owned(), ident)))
 }
 
 fn grant(key: &Key, value: &Value, major: u32) -> Option<String> {

@@ -26,6 +26,11 @@ pub fn reduce(state: &mut State, major: u32) -> Vec<Problem> {
     }
     let (major, full, mut problems) = (PgVersion(major), state.clone(), Vec::new());
     for (key, value) in full.iter() {
+        if matches!(key, Key::ParameterPrivilege { .. }) && !major.has(Feature::ParameterPrivileges) {
+            state.remove(key);
+            problems
+                .push(Problem::notice(key, format!("PostgreSQL {major} has no privileges on parameters")));
+        }
         let (Key::Membership { member, .. }, &Value::Membership { admin, inherit, set }) = (key, value)
         else {
             continue;
