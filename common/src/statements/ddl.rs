@@ -15,7 +15,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 21;
+pub const VERSION: i32 = 22;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;

@@ -40,19 +40,29 @@ BEGIN
   FROM pg_trigger WHERE tgrelid = ANY (tables) AND tgname = 'refuse_write';
 END $$;
 
--- A database owner who can read every other table can dump the database, and has to remain able to.
+-- A role that can read every other table can dump the database, and has to remain able to. In a database without
+-- tables, that would be every role, so only its owner counts.
 DO $$
-DECLARE owner oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+DECLARE
+  owner oid := (SELECT datdba FROM pg_database WHERE datname = current_database());
+  tables oid[] := ARRAY(
+    SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_'
+      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'));
+  readers oid[] := ARRAY(
+    SELECT r.oid FROM pg_roles r
+    WHERE rolname !~ '^(pg_|pgleap_)' AND NOT pg_has_role(r.oid, {schema}.administrator(), 'USAGE')
+      AND NOT coalesce(pg_has_role(r.oid, to_regrole('pg_read_all_data'), 'USAGE'), false)
+      AND (cardinality(tables) > 0 OR r.oid = owner)
+      AND NOT EXISTS (SELECT FROM unnest(tables) AS t WHERE NOT has_table_privilege(r.oid, t, 'SELECT')));
+  reader oid;
 BEGIN
-  IF NOT pg_has_role(owner, {schema}.administrator(), 'USAGE')
-    AND NOT EXISTS (
-      SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-      WHERE relkind = 'r' AND relpersistence <> 't' AND c.oid >= 16384 AND nspname !~ '^pgleap_'
-        AND NOT has_table_privilege(owner, c.oid, 'SELECT')
-        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
-    )
-  THEN
+  FOREACH reader IN ARRAY readers LOOP
+    -- A privilege of its own would keep a mere member from being dropped.
+    CONTINUE WHEN EXISTS (
+      SELECT FROM pg_auth_members
+      WHERE member = reader AND roleid = ANY (readers) AND pg_has_role(reader, roleid, 'USAGE'));
     EXECUTE format('GRANT SELECT ON ALL TABLES IN SCHEMA {schema} TO %s',
-      coalesce(to_regrole('pg_database_owner'), owner::regrole));
-  END IF;
+      coalesce(CASE reader WHEN owner THEN to_regrole('pg_database_owner') END, reader::regrole));
+  END LOOP;
 END $$;

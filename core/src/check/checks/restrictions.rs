@@ -26,7 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             &subject,
             "dumps will contain pgleap's objects, which only a superuser can restore",
-            "Leave them out with \"pg_restore -l DUMP | grep -v pgleap_ > list\" and \"pg_restore -L list\". If a role other than the database owner or a member of pg_read_all_data runs pg_dump, add --exclude-schema='pgleap_*'.",
+            "Leave them out with \"pg_restore -l DUMP | grep -v pgleap_ > list\" and \"pg_restore -L list\".",
         ),
         Problem::note(
             &subject,
