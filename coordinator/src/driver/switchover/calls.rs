@@ -13,6 +13,7 @@ use super::super::agents::{Cause, TrafficCalls, Unreachable};
 use super::super::backoff::Backoff;
 use super::super::errors::{status_diagnostic, with_evidence};
 use super::super::live::TrafficWait;
+use super::repeated_call::RepeatedCall;
 use super::{Attempt, Failure, Superseded};
 use crate::explain::no_response;
 use crate::raft::LOST_DISK;
@@ -100,21 +101,21 @@ impl Attempt<'_> {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
-        let mut greeted = false;
+        let (mut greeted, mut calls) = (false, RepeatedCall::default());
         loop {
             // Read this before the call, so that a host abandoned meanwhile is called at least once more.
             let abandoned = self.is_abandoned(&at.host);
             let why = match self.task.context.agents.traffic(&at.host, &at.agent).await {
                 Err(Unreachable { cause: Cause::Mismatch(error), .. }) => error,
                 Err(Unreachable { cause: Cause::Connection(why), .. }) => Diagnostic::unspecified(why),
-                Ok(client) => match tokio::time::timeout(RPC_TIMEOUT, call(client)).await {
-                    Ok(Ok(reply)) => {
+                Ok(client) => match calls.send(call(client), RPC_TIMEOUT).await {
+                    Some(Ok(reply)) => {
                         self.task.context.live.traffic(&self.token.operation, |now| {
                             now.waiting.remove(name);
                         });
                         return Ok(Some(reply.into_inner()));
                     }
-                    Ok(Err(status)) => {
+                    Some(Err(status)) => {
                         if status.code() == tonic::Code::Aborted {
                             self.waits(at, name, goal, self.stale_token(&status));
                             return Err(Superseded);
@@ -130,7 +131,7 @@ impl Attempt<'_> {
                         }
                         status_diagnostic(&status)
                     }
-                    Err(_) => {
+                    None => {
                         self.task.context.agents.forget(&at.host, &at.agent);
                         Diagnostic::unspecified(no_response(RPC_TIMEOUT))
                     }

@@ -16,6 +16,7 @@ mod failed_over;
 mod long_transactions;
 mod lost_target;
 mod prepare;
+mod repeated_call;
 mod roll_back;
 mod turns;
 mod waited;
