@@ -101,8 +101,13 @@ impl World {
 
     /// As the runner does it; none when the probe found it done.
     async fn run(&self, old: Vec<DatabaseCollations>) -> Result<(bool, CollationsOutput)> {
+        self.run_with(RefreshCollations { old, ..Default::default() }).await
+    }
+
+    async fn run_with(&self, params: RefreshCollations) -> Result<(bool, CollationsOutput)> {
         let node = Some(self.cluster.node.clone());
-        let (step, cx) = (RefreshCollationsStep(RefreshCollations { node, old, jobs: 3 }), self.context());
+        let (step, cx) =
+            (RefreshCollationsStep(RefreshCollations { node, jobs: 3, ..params }), self.context());
         let (acted, output) = match step.probe(&cx).await? {
             Probe::Done(output) => (false, output),
             Probe::Ready => {
@@ -147,6 +152,19 @@ impl World {
 
 fn named(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|&name| name.to_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn text_indexes_are_rebuilt_once_if_the_major_classifies_characters_differently() {
+    let world = World::new();
+    let indexes = "CREATE EXTENSION pg_trgm; CREATE INDEX trigrams ON t USING gin (x gin_trgm_ops); \
+                   CREATE INDEX words ON t USING gin (to_tsvector('english', x))";
+    world.cluster.sql("it's", indexes);
+    let params = RefreshCollations { changed_characters: vec!["it's".into()], ..Default::default() };
+    let before = world.files();
+    assert!(world.run_with(params.clone()).await.unwrap().0);
+    assert_eq!(world.rebuilt(&before), named(&["default_condition", "trigrams", "words"]));
+    assert!(!world.run_with(params).await.unwrap().0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -200,7 +200,12 @@ async fn upgrade_phase_steps_are_idempotent_and_can_be_undone() {
     // The two majors come with different releases of ICU.
     let collations = |old| {
         let old = vec![DatabaseCollations { database: "app".into(), collations: old }];
-        Kind::RefreshCollations(RefreshCollations { node: Some(n1.node.clone()), old, jobs: 2 })
+        Kind::RefreshCollations(RefreshCollations {
+            node: Some(n1.node.clone()),
+            old,
+            jobs: 2,
+            ..Default::default()
+        })
     };
     let session = sql::connect(&world.old, "app").await.unwrap();
     let versions =

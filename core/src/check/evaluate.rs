@@ -10,9 +10,10 @@ use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{Finding, FindingItem};
 
 use super::checks::TABLE;
+use super::costs;
 use super::facts::{Facts, View};
 use super::owners::{Owners, Thing};
-use super::waivers;
+use super::waivers::{self, Candidate};
 use crate::fleet::{ClusterSpec, Method};
 
 /// One precondition.
@@ -83,6 +84,8 @@ pub type Verdict = Option<Vec<Problem>>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     severity: Severity,
+    /// Whether a waiver accepts it.
+    is_waivable: bool,
     subject: String,
     message: String,
     hint: String,
@@ -101,6 +104,12 @@ impl Problem {
     /// A problem that would make the upgrade fail or lose something.
     pub fn error(subject: impl Into<String>, message: impl Into<String>, hint: impl Into<String>) -> Problem {
         Problem::of(Severity::Error, subject, message, hint)
+    }
+
+    /// An error that only a waiver accepts: it can give wrong results, lose data or stop replication, depending on what
+    /// the application does.
+    pub fn harm(subject: impl Into<String>, message: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem { is_waivable: true, ..Problem::error(subject, message, hint) }
     }
 
     /// A problem that needs the operator's decision.
@@ -125,6 +134,7 @@ impl Problem {
     ) -> Problem {
         Problem {
             severity,
+            is_waivable: severity == Severity::Warning,
             subject: subject.into(),
             message: message.into(),
             hint: hint.into(),
@@ -198,14 +208,14 @@ pub(crate) const NOT_CHECKED: &str = "not-checked";
 /// Runs every check of [`TABLE`] that matters to the cluster, in order. Each gives at least one finding.
 /// Checks whose facts are missing share the last finding. Warnings that are waived at that time are notes.
 pub fn run(cluster: &ClusterSpec, facts: &Facts, owners: &Owners, now: Timestamp) -> Vec<Finding> {
-    let mut findings = evaluate(cluster, facts, owners, TABLE.iter());
-    waivers::apply(&mut findings, &cluster.waivers, now.to_zoned_datetime(TimeZone::UTC).date());
-    findings
+    let findings = evaluate(cluster, facts, owners, TABLE.iter());
+    waivers::apply(findings, &cluster.waivers, now.to_zoned_datetime(TimeZone::UTC).date())
 }
 
 /// Runs only the checks with these names.
 pub fn run_some(cluster: &ClusterSpec, facts: &Facts, owners: &Owners, names: &[&str]) -> Vec<Finding> {
-    evaluate(cluster, facts, owners, TABLE.iter().filter(|check| names.contains(&check.name)))
+    let checks = TABLE.iter().filter(|check| names.contains(&check.name));
+    evaluate(cluster, facts, owners, checks).into_iter().map(|one| one.finding).collect()
 }
 
 fn evaluate<'t>(
@@ -213,7 +223,12 @@ fn evaluate<'t>(
     facts: &Facts,
     owners: &Owners,
     checks: impl Iterator<Item = &'t Check>,
-) -> Vec<Finding> {
+) -> Vec<Candidate> {
+    let candidate = |check: &str, why: &str, problem: Problem| {
+        let is_waivable = problem.is_waivable;
+        debug_assert!(!is_waivable || costs::of(check, problem.severity).is_some(), "costs.rs lacks {check}");
+        Candidate { finding: finding(check, why, problem), is_waivable }
+    };
     let view = View { owners, ..View::new(cluster, facts) };
     let mut findings = Vec::new();
     let mut skipped = Vec::new();
@@ -222,13 +237,13 @@ fn evaluate<'t>(
             None => skipped.push(check.name),
             Some(problems) if problems.is_empty() => {
                 let fine = Problem::of(Severity::Ok, &cluster.name, "", "");
-                findings.push(finding(check.name, check.why, fine));
+                findings.push(candidate(check.name, check.why, fine));
             }
             Some(problems) => {
                 let protected = problems
                     .into_iter()
                     .map(|problem| problem.protecting(owners).with_parameters_of(cluster));
-                findings.extend(protected.map(|problem| finding(check.name, check.why, problem)));
+                findings.extend(protected.map(|problem| candidate(check.name, check.why, problem)));
             }
         }
     }
@@ -238,7 +253,7 @@ fn evaluate<'t>(
             format!("information is missing for these checks: {}", skipped.join(", ")),
             "Fix the errors of the other checks, then run the check again.",
         );
-        findings.push(finding(NOT_CHECKED, "A check that could not run may hide a problem.", missing));
+        findings.push(candidate(NOT_CHECKED, "A check that could not run may hide a problem.", missing));
     }
     findings
 }

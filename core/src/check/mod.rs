@@ -4,6 +4,7 @@
 
 mod checks;
 mod cloning;
+pub mod costs;
 mod describe;
 mod direct_clients;
 mod estimate;
@@ -18,7 +19,7 @@ mod releases;
 mod sql_only;
 mod waivers;
 
-pub use checks::{TABLE, archives_nothing, files_needed};
+pub use checks::{TABLE, archives_nothing, can_lose_changes, changes_characters, files_needed};
 pub(crate) use cloning::Cloning;
 pub use describe::describe;
 pub use direct_clients::{DIRECT_CLIENT_PREFIX, DIRECT_CLIENTS, Group, direct_clients};

@@ -4,24 +4,31 @@ use jiff::civil::Date;
 use pgleap_proto::fleet::Finding;
 use pgleap_proto::fleet::finding::Severity;
 
-use super::checks::{TABLE, WAIVABLE_ERRORS};
+use super::checks::TABLE;
 use crate::fleet::WaiverSpec;
 
 /// Name of the findings about waivers that have no effect.
 const WAIVERS: &str = "waivers";
 
-/// Turns waived warnings into notes, and adds a note for each unused waiver. Errors other than
-/// [`WAIVABLE_ERRORS`] cannot be waived, because the operation would fail anyway.
-pub(super) fn apply(findings: &mut Vec<Finding>, waivers: &[WaiverSpec], today: Date) {
+/// A finding before the waivers are applied.
+#[derive(Clone)]
+pub(super) struct Candidate {
+    pub finding: Finding,
+    /// False for an error with which the operation would fail anyway.
+    pub is_waivable: bool,
+}
+
+/// Turns waived findings into notes, and adds a note for each unused waiver.
+pub(super) fn apply(mut candidates: Vec<Candidate>, waivers: &[WaiverSpec], today: Date) -> Vec<Finding> {
     let mut unused = Vec::new();
     for waiver in waivers {
         let mut matched = false;
-        for finding in findings.iter_mut().filter(|finding| covers(waiver, finding)) {
+        for Candidate { finding, is_waivable } in
+            candidates.iter_mut().filter(|one| covers(waiver, &one.finding))
+        {
             matched = true;
             let remark = match finding.severity() {
-                Severity::Error if !WAIVABLE_ERRORS.contains(&finding.check.as_str()) => {
-                    "an error cannot be waived".to_owned()
-                }
+                _ if !*is_waivable => "an error cannot be waived".to_owned(),
                 _ if waiver.until >= today => {
                     finding.severity = Severity::Note.into();
                     format!("accepted until {}: {}", waiver.until, waiver.reason)
@@ -34,7 +41,15 @@ pub(super) fn apply(findings: &mut Vec<Finding>, waivers: &[WaiverSpec], today: 
             unused.push(without_effect(waiver));
         }
     }
-    findings.extend(unused);
+    candidates.into_iter().map(with_waiver_hint).chain(unused).collect()
+}
+
+fn with_waiver_hint(Candidate { mut finding, is_waivable }: Candidate) -> Finding {
+    if is_waivable && finding.severity() == Severity::Error {
+        finding.cure +=
+            &format!(" To accept the risk, add a [[cluster.waiver]] with check = \"{}\".", finding.check);
+    }
+    finding
 }
 
 /// Whether the waiver applies to a finding.
@@ -83,8 +98,11 @@ mod tests {
     }
 
     fn after(findings: &[Finding], waiver: WaiverSpec) -> Vec<(Severity, String)> {
-        let mut findings = findings.to_vec();
-        apply(&mut findings, &[waiver], TODAY);
+        let candidate = |finding: &Finding| Candidate {
+            is_waivable: finding.severity() == Severity::Warning,
+            finding: finding.clone(),
+        };
+        let findings = apply(findings.iter().map(candidate).collect(), &[waiver], TODAY);
         findings.iter().map(|finding| (finding.severity(), finding.message.clone())).collect()
     }
 

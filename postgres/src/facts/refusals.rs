@@ -144,6 +144,27 @@ Query { name: "cube-columns", below: 12, sql: "SELECT format('%s.%I', attrelid::
     },
 ];
 
+/// The tables with range partitions on text in a collation of this provider, other than those that sort by bytes.
+macro_rules! text_ranges {
+    ($provider:literal) => {
+        concat!(
+            "SELECT DISTINCT partrelid::regclass::text
+            FROM pg_partitioned_table JOIN pg_collation c ON c.oid = ANY (partcollation), pg_database d
+            WHERE partstrat = 'r' AND datname = current_database() AND collname NOT IN ('C', 'POSIX', 'ucs_basic')
+              AND CASE collprovider WHEN 'd' THEN coalesce(to_jsonb(d) ->> 'datlocprovider', 'c')
+                ELSE collprovider::text END = '",
+            $provider,
+            "' ORDER BY 1"
+        )
+    };
+}
+
+/// From version 10 on.
+const PARTITION_QUERIES: [Query; 2] = [
+    Query { name: "libc-ranges", below: u32::MAX, sql: text_ranges!("c") },
+    Query { name: "icu-ranges", below: u32::MAX, sql: text_ranges!("i") },
+];
+
 /// About the configuration files, which only a superuser may read, from version 10 on.
 const FILE_QUERIES: [Query; 3] = [
     // Where an earlier rule treats a superuser differently, and so does not cover a new one.
@@ -193,7 +214,8 @@ pub(super) async fn find(session: &Session, major: u32) -> Result<Vec<Refusal>> 
     let mut refusals = Vec::new();
     let row = session.query_one(READS_FILES, &[]).await.with_context(|| "could not read the role")?;
     let reads_files = row.get(0) && !session.version().needs_pglogical();
-    let questions = QUERIES.iter().chain(FILE_QUERIES.iter().filter(|_| reads_files));
+    let partitions = PARTITION_QUERIES.iter().filter(|_| major >= 10);
+    let questions = QUERIES.iter().chain(partitions).chain(FILE_QUERIES.iter().filter(|_| reads_files));
     for question in questions.filter(|question| major < question.below) {
         let items = names(session, question.sql).await?;
         if !items.is_empty() {

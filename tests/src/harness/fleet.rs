@@ -308,6 +308,7 @@ impl Fleet {
         let hosts = self.agents.iter();
         let major = |version: &str| version.split(['-', '.']).next().unwrap_or_default().parse();
         Ok(FleetFile {
+            waivers: Vec::new(),
             new_settings: Vec::new(),
             copy: Vec::new(),
             snapshot: Vec::new(),

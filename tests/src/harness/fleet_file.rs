@@ -133,6 +133,8 @@ pub struct FleetFile {
     pub snapshot: Vec<(String, String)>,
     /// Lines of `[cluster.guard]`.
     pub guard: Vec<(String, String)>,
+    /// The checks that have a waiver.
+    pub waivers: Vec<String>,
 }
 
 impl FleetFile {
@@ -220,6 +222,13 @@ impl FleetFile {
             writeln!(out)?;
         }
         self.write_traffic(out)?;
+        for check in &self.waivers {
+            writeln!(
+                out,
+                "[[cluster.waiver]]\ncheck = {}\nreason = \"a test\"\nuntil = 2999-01-01\n",
+                quoted(check)
+            )?;
+        }
         for (section, lines) in [
             ("options", &self.options),
             ("traffic", &self.traffic),

@@ -43,13 +43,18 @@ async fn run(version: &str, is_copy: bool, verbs: &[&str], end: &[&str]) -> Resu
     options.old.version = version.to_string();
     let mut fleet = Fleet::make(options).await?;
     fleet.file.copy.extend(is_copy.then(|| ("wave_time".into(), "'10min'".into())));
-    let (mut publisher, mut subscriber) = (fleet.old.primary(), fleet.new_leader());
+    let publisher = fleet.old.primary();
     publisher.execute("postgres", "CREATE DATABASE shop").await?;
     publisher.execute("shop", SCHEMA).await?;
     if fleet.file.old_version >= 17 {
         publisher.execute("shop", "CREATE EVENT TRIGGER login ON login EXECUTE FUNCTION log_login()").await?;
     }
     fleet.apply().await?;
+    let refused = fleet.pgleap(&["start", "ledger", "--accept-warnings"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("log_drop"), "{}", refused.text());
+    fleet.file.waivers.push("event-triggers".into());
+    fleet.apply().await?;
+    let (mut publisher, mut subscriber) = (fleet.old.primary(), fleet.new_leader());
     fleet.pgleap_ok(&["start", "ledger", "--accept-warnings"]).await?;
     fleet.wait_done(LIMIT).await?;
     has_logged(subscriber, 0).await?;

@@ -33,10 +33,10 @@ fn owners_without_privileges(view: &View<'_>) -> Verdict {
                 "a change for which the table's owner lacks the privilege will stop replication: {}",
                 few(tables)
             );
-            Problem::error(
+            Problem::harm(
                 subject,
                 message,
-                "GRANT ALL ON TABLE ... TO the owner until the operation is finished. If no role makes such changes, add a [[cluster.waiver]] for this check.",
+                "GRANT ALL ON TABLE ... TO the owner until the operation is finished.",
             )
         },
     )

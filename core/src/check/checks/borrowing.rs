@@ -41,7 +41,8 @@ fn run(view: &View<'_>) -> Verdict {
         (0, false) => ", so it cannot fail over",
         (0, true) => ", so it cannot fail over and its commits are not synchronous",
     };
-    problems.push(Problem::warning(&subject, format!("{stage}{unprotected}"), CHECK.hint));
+    let problem = if weakest.standbys == 0 { Problem::warning } else { Problem::note };
+    problems.push(problem(&subject, format!("{stage}{unprotected}"), CHECK.hint));
     Some(problems)
 }
 

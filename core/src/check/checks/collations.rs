@@ -2,7 +2,7 @@
 
 use pgleap_proto::agent::{DatabaseFacts, NodeFacts};
 
-use super::{Check, Method, Need, Problem, Verdict, View};
+use super::{Check, Method, Need, Problem, Verdict, View, answer, few, in_databases};
 use crate::check::facts::NewView;
 
 pub(super) const CHECK: Check = Check {
@@ -11,11 +11,11 @@ pub(super) const CHECK: Check = Check {
     needs: &[Need::AgentsToPass],
     verifies: "The old and new hosts have the same glibc and ICU versions.",
     why: "Indexes are copied unchanged. With another glibc or ICU version, text sorts differently, so indexes on text can miss rows or accept duplicates.",
-    hint: "Allow time for step refresh_collations to rebuild the affected indexes. Review range partitions on text and CHECK constraints that compare text.",
+    hint: "Allow time for step refresh_collations to rebuild the affected indexes. Review CHECK constraints that compare text.",
     run,
 };
 
-const HINT: &str = "Step refresh_collations rebuilds all affected indexes. Allow time for it; the old cluster retains WAL meanwhile. Review range partitions on text and CHECK constraints that compare text yourself.";
+const HINT: &str = "Step refresh_collations rebuilds all affected indexes. Allow time for it; the old cluster retains WAL meanwhile. Review CHECK constraints that compare text yourself.";
 
 fn run(view: &View<'_>) -> Verdict {
     let server = view.leader_server()?;
@@ -45,7 +45,23 @@ fn run(view: &View<'_>) -> Verdict {
             ));
         }
     }
-    problems.extend(another_icu(view));
+    let (has_other_libc, other_icu) = (!problems.is_empty(), another_icu(view));
+    for (question, is_changed) in [("libc-ranges", has_other_libc), ("icu-ranges", !other_icu.is_empty())] {
+        let harm = |subject, tables: &[String]| {
+            Problem::harm(
+                subject,
+                format!(
+                    "queries may miss rows that sort into another range partition on the new hosts: {}",
+                    few(tables)
+                ),
+                "Use method = \"copy\", which compares each row with its bounds, or hosts with the same glibc and ICU.",
+            )
+        };
+        problems.extend(
+            in_databases(view, |db| answer(db, question), harm).filter(|_| is_changed).unwrap_or_default(),
+        );
+    }
+    problems.extend(other_icu);
     Some(problems)
 }
 
@@ -80,6 +96,21 @@ mod tests {
     use crate::check::testing::healthy;
     use pgleap_proto::fleet::finding::Severity::Warning;
     use pgleap_proto::step::CollationVersion;
+
+    #[test]
+    fn range_partitions_on_text_need_a_waiver_if_the_order_changes() {
+        let mut case = healthy();
+        let found = pgleap_proto::agent::Refusal {
+            question: "libc-ranges".into(),
+            items: vec!["public.names".into()],
+        };
+        case.database("app").refusals.push(found);
+        case.expect_none("collations");
+        case.database("app").collation_version = "2.17".into();
+        case.database("app").actual_collation_version = "2.36".into();
+        let errors = case.findings("collations").into_iter().filter(|one| one.severity() != Warning);
+        assert_eq!(errors.filter(|one| one.message.ends_with("public.names")).count(), 1);
+    }
 
     #[test]
     fn another_glibc() {

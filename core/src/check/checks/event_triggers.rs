@@ -8,7 +8,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[],
     verifies: "No event trigger is ENABLE ALWAYS or ENABLE REPLICA, or fires at login.",
     why: "Until the operation ends, event triggers do not fire with session_replication_role = replica, so that they ignore pgleap's statements. Login triggers also fire on the read-only subscriber.",
-    hint: "If they must see all DDL, run none with session_replication_role = replica during the operation.",
+    hint: "Use ALTER EVENT TRIGGER ... ENABLE if they need not see the DDL of sessions with session_replication_role = replica.",
     run,
 };
 
@@ -16,7 +16,7 @@ fn run(view: &View<'_>) -> Verdict {
     let muted = |subject: String, triggers: &[String]| {
         let message =
             format!("event triggers will not fire in replica mode during the operation: {}", few(triggers));
-        Problem::warning(subject, message, CHECK.hint)
+        Problem::harm(subject, message, CHECK.hint)
     };
     let at_login = |subject: String, triggers: &[String]| {
         Problem::note(
@@ -33,7 +33,7 @@ fn run(view: &View<'_>) -> Verdict {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::healthy;
-    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
+    use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
     fn only_those_that_behave_differently_are_reported() {
@@ -41,7 +41,8 @@ mod tests {
         case.database("app").event_triggers.push("no_ddl".into());
         case.expect_none("event-triggers");
         case.database("app").replica_event_triggers.push("no_ddl".into());
-        case.expect("event-triggers", Warning, "no_ddl");
+        case.expect("event-triggers", Error, "no_ddl");
+        case.expect("event-triggers", Error, "waiver]] with check = \"event-triggers\"");
     }
 
     #[test]

@@ -80,6 +80,12 @@ const BUGS: [Bug; 5] = [
 /// The number of bugs that a summary names.
 const NAMED_BUGS: usize = 3;
 
+/// Whether the replication of a release can lose or change rows without an error. Version 9.6 lacks many fixes.
+pub fn can_lose_changes(version: u32) -> bool {
+    version < 100_000
+        || KNOWN_BUGS.iter().any(|bug| bug.corrupts && bug.part == Part::Replication && bug.affects(version))
+}
+
 /// One finding for all known bugs in these parts of a release.
 fn summary(subject: &str, version: u32, parts: &[Part]) -> Option<Problem> {
     let bugs =
@@ -100,9 +106,9 @@ fn summary(subject: &str, version: u32, parts: &[Part]) -> Option<Problem> {
         }
         None => "No minor release of this version has a fix, so".to_owned(),
     };
-    let accept = if corrupts { "start with --accept-warnings, and " } else { "" };
+    let within = if corrupts { "within the hour" } else { "shortly" };
     let hint = format!(
-        "{update} {accept}run \"pgleap validate\" shortly before a switchover or rollback. See \"Minor releases\" in docs/support.md."
+        "{update} run \"pgleap validate\" {within} before a switchover or rollback. See \"Minor releases\" in docs/support.md."
     );
     Some(if corrupts {
         Problem::warning(subject, message, hint)
@@ -195,7 +201,7 @@ mod tests {
     fn bugs_of_the_oldest_server_share_one_finding() {
         let mut case = up_to_date();
         for (version, severity, text) in [
-            (110_022, Warning, "has a fix, so start with --accept-warnings"),
+            (110_022, Warning, "has a fix, so run \"pgleap validate\" within the hour"),
             (130_004, Warning, "Update to 13.22 or later, which fixes"),
             (150_012, Warning, "4 known bugs"),
             (150_013, Note, "decoding can exhaust memory"),

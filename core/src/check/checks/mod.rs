@@ -95,10 +95,8 @@ mod way_back;
 
 pub use archiving::archives_nothing;
 pub use files::needed as files_needed;
-
-/// The checks whose errors a waiver accepts: they report a risk, and not a certain failure.
-pub(super) const WAIVABLE_ERRORS: [&str; 3] =
-    [untested_major::CHECK.name, unlogged_references::CHECK.name, apply_privileges::CHECK.name];
+pub use minor_faults::can_lose_changes;
+pub use reindex::changes_characters;
 
 /// Every check, in the order in which users want to read them. A problem that makes other checks meaningless
 /// comes first.

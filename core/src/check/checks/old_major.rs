@@ -120,8 +120,9 @@ fn run(view: &View<'_>) -> Verdict {
             problems.extend(found.filter(|_| PgVersion(view.cluster.new.version).has(feature)).map(
                 |found| {
                     let message = format!("{effect}: {}", few(&found.items));
-                    Problem::warning(format!("database \"{}\"", db.name), message, hint)
-                        .listing(db, &found.items)
+                    let problem =
+                        if feature == Feature::EscapedChars { Problem::harm } else { Problem::warning };
+                    problem(format!("database \"{}\"", db.name), message, hint).listing(db, &found.items)
                 },
             ));
         }

@@ -8,7 +8,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[],
     verifies: "No unlogged table has a foreign key to a replicated table.",
     why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. The new cluster then rejects it, and replication stops.",
-    hint: "Drop the foreign key, or use ALTER TABLE ... SET LOGGED. If the referenced tables are never truncated, add a [[cluster.waiver]] for this check.",
+    hint: "Drop the foreign key, or use ALTER TABLE ... SET LOGGED.",
     run,
 };
 
@@ -17,7 +17,7 @@ fn run(view: &View<'_>) -> Verdict {
         view,
         |db| &db.unlogged_references,
         |subject, references| {
-            Problem::error(
+            Problem::harm(
                 subject,
                 format!("unlogged tables have foreign keys to replicated tables: {}", few(references)),
                 CHECK.hint,

@@ -14,7 +14,7 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
-const HINT: &str = "Update pgleap. To proceed at your own risk, add a [[cluster.waiver]] with check = \"untested-major\" to the fleet file, and run \"pgleap fleet apply FILE\".";
+const HINT: &str = "Update pgleap.";
 
 fn run(view: &View<'_>) -> Verdict {
     let (new, newest) = (view.cluster.new.version, PgVersion::NEWEST_TESTED.0);
@@ -22,7 +22,7 @@ fn run(view: &View<'_>) -> Verdict {
         return view.leader_server().map(|_| Vec::new());
     }
     let message = format!("this release of pgleap is tested only up to PostgreSQL {newest}");
-    Some(vec![Problem::error(format!("PostgreSQL {new}"), message, HINT)])
+    Some(vec![Problem::harm(format!("PostgreSQL {new}"), message, HINT)])
 }
 
 #[cfg(test)]

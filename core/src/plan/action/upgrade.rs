@@ -166,6 +166,13 @@ pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec)
         node: Some(draft.cluster.served_node(node)),
         old: draft.connectable.iter().map(old).collect(),
         jobs: draft.jobs,
+        changed_characters: Vec::from_iter(
+            draft
+                .connectable
+                .iter()
+                .filter(|db| crate::check::changes_characters(draft.cluster, db))
+                .map(|db| db.name.clone()),
+        ),
     }))
 }
 

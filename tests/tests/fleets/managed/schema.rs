@@ -21,7 +21,9 @@ pub(crate) fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
 }
 
 async fn begin(options: Options) -> Result<Scenario> {
-    let scenario = Scenario::begin(options).await?;
+    let mut scenario = Scenario::begin(options).await?;
+    scenario.fleet.file.waivers.push("event-triggers".into());
+    scenario.fleet.apply().await?;
     scenario.fleet.old.primary().execute("postgres", include_str!("schema.sql")).await?;
     supply(&scenario.fleet, Some("plain: ünd \\\\"))?;
     Ok(scenario)

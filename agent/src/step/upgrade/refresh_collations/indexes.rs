@@ -55,6 +55,22 @@ JOIN pg_am m ON m.oid = x.relam
 WHERE m.amname = 'hash' AND x.relpersistence <> 't' AND NOT i.indisvalid
 ORDER BY pg_relation_size(i.indrelid) DESC, 1";
 
+/// Indexes whose entries depend on which characters are letters, and on their cases.
+const CHARACTER_INDEXES: &str = "
+SELECT format('%I.%I', n.nspname, x.relname)
+FROM pg_index i JOIN pg_class x ON x.oid = i.indexrelid JOIN pg_namespace n ON n.oid = x.relnamespace
+WHERE x.relkind = 'i' AND x.relpersistence <> 't' AND i.indisvalid AND pg_has_role(x.relowner, 'USAGE') AND (
+      concat(i.indexprs::text, i.indpred::text) ~ 'inputcollid [1-9]'
+   OR EXISTS (SELECT FROM pg_opclass o WHERE o.oid = ANY (i.indclass) AND o.opcname ~ 'trgm|citext'))
+ORDER BY pg_relation_size(x.oid) DESC, 1";
+
+/// Those indexes, quoted and qualified.
+pub(super) async fn of_characters(session: &Session) -> Result<Vec<String>> {
+    let rows = session.query(CHARACTER_INDEXES, &[]).await;
+    let rows = rows.with_context(|| "could not list the indexes on text expressions")?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
 /// The hash indexes that `pg_upgrade` has left unusable, quoted and qualified.
 pub(super) async fn invalid_hash(session: &Session) -> Result<Vec<String>> {
     let rows = session.query(INVALID_HASH_INDEXES, &[]).await;

@@ -7,7 +7,8 @@
 //! before 15 a database has no recorded version. So the coordinator has queried the old primary for its
 //! recorded and its actual versions.
 //!
-//! After an upgrade from 9.6, it also rebuilds the hash indexes.
+//! After an upgrade from 9.6, it also rebuilds the hash indexes. Where the new major classifies characters
+//! differently, it rebuilds those of full-text search, `pg_trgm` and other text expressions.
 //!
 //! Nothing writes here yet: the subscriptions come later, and the node is fenced. So a plain REINDEX blocks
 //! no client. If the step is interrupted, it does everything again, because it records the versions last.
@@ -94,7 +95,9 @@ impl Step for RefreshCollationsStep {
         if let Some(done) = settled.clone().filter(|_| self.node().is_ok_and(Node::is_remote)) {
             return Ok(Probe::Done(output(done)));
         }
-        if !self.hash_indexes().await?.is_empty() {
+        if settled.is_none() && !self.0.changed_characters.is_empty()
+            || !self.hash_indexes().await?.is_empty()
+        {
             return Ok(Probe::Ready);
         }
         let unrecorded = self.unrecorded_databases().await?;
@@ -108,8 +111,8 @@ impl Step for RefreshCollationsStep {
         let node = self.node()?;
         let settled = self.settled(cx)?;
         let affected = self.affected(settled.is_none()).await?;
+        let mut stale = if settled.is_none() { self.character_indexes().await? } else { Vec::new() };
         let mut done = settled.unwrap_or_default();
-        let mut stale: Vec<(String, String)> = Vec::new();
         for one in &affected {
             one.describe().for_each(|line| cx.report.log("pgleap", line));
             done.changed.extend(one.describe());
@@ -131,6 +134,8 @@ impl Step for RefreshCollationsStep {
             self.rebuild(cx, &hashes).await?;
             cx.report.log("pgleap", format!("rebuilt {}", count(hashes.len(), "hash index", "hash indexes")));
         }
+        let mut seen = std::collections::BTreeSet::new();
+        stale.retain(|index| seen.insert(index.clone()));
         self.rebuild(cx, &stale).await?;
         done.rebuilt += stale.len() as u64;
         for one in &affected {
@@ -213,6 +218,18 @@ impl RefreshCollationsStep {
             let collations: Vec<_> = found.into_iter().filter_map(passed).collect();
             if !collations.is_empty() {
                 all.push(Affected { database, collations });
+            }
+        }
+        Ok(all)
+    }
+
+    /// The indexes of [`RefreshCollations::changed_characters`], each with its database.
+    async fn character_indexes(&self) -> Result<Vec<(String, String)>> {
+        let (node, mut all) = (self.node()?, Vec::new());
+        for database in databases(&sql::connect_any(node).await?).await? {
+            if self.0.changed_characters.contains(&database) {
+                let found = indexes::of_characters(&sql::connect(node, &database).await?).await?;
+                all.extend(found.into_iter().map(|index| (database.clone(), index)));
             }
         }
         Ok(all)
