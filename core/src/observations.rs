@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use std::collections::BTreeMap;
+
 use pgleap_common::pg_version::release_name;
 use pgleap_proto::agent::{ConfigurationItem, ServerFacts};
 use pgleap_proto::fleet::finding::Severity;
@@ -10,7 +12,7 @@ use pgleap_proto::fleet::{Finding, FollowerProblem};
 
 use crate::check::View;
 use crate::configuration;
-use crate::state::audit::{Audit, Entry, TEXT_BYTES, shortened};
+use crate::state::audit::{Audit, Entry, Note, TEXT_BYTES, shortened};
 
 /// The verb of the minor versions. Every observation starts with them.
 pub const VERSIONS: &str = "versions";
@@ -22,6 +24,8 @@ pub const SETTINGS: &str = "settings";
 pub const VERBS: [&str; 3] = [VERSIONS, FINDINGS, SETTINGS];
 /// The verb of a problem that needed attention without stopping the operation, and therefore has no event.
 pub const PROBLEM: &str = "problem";
+/// The verb of its end. The detail is its code.
+pub const PROBLEM_ENDED: &str = "problem-ended";
 /// The entries of one operation for problems with the same code, whose messages may contain a changing number.
 const MAX_PROBLEMS_PER_CODE: usize = 5;
 /// Separates the lines that share an entry.
@@ -52,15 +56,32 @@ pub fn before_switchover(old: &ServerFacts, new: &ServerFacts) -> Option<Observa
     Some(packed(format!("{old} to {new} at the check for a switchover"), SETTINGS, &lines))
 }
 
-/// The detail of an entry for the first of these problems that needs attention and is not recorded yet.
+/// The detail of an entry for the first of these problems that needs attention, and is not recorded since it last ended.
 pub fn new_problem(audit: &Audit, operation: &str, problems: &[FollowerProblem]) -> Option<String> {
     problems.iter().filter(|one| one.needs_attention).find_map(|one| {
         let detail = shortened(format!("{}: {}", one.code, one.message), TEXT_BYTES - '…'.len_utf8());
-        let known = Vec::from_iter(audit.entries().map(|entry| &entry.note).filter(|note| {
-            note.verb == PROBLEM && note.subject == operation && note.detail.starts_with(&one.code)
-        }));
-        (known.len() < MAX_PROBLEMS_PER_CODE && known.iter().all(|note| note.detail != detail))
-            .then_some(detail)
+        let known =
+            Vec::from_iter(problem_notes(audit, operation).filter(|note| note.detail.starts_with(&one.code)));
+        let mut open = known.iter().rev().take_while(|note| note.verb == PROBLEM);
+        let has_room = known.iter().filter(|note| note.verb == PROBLEM).count() < MAX_PROBLEMS_PER_CODE;
+        (has_room && open.all(|note| note.detail != detail)).then_some(detail)
+    })
+}
+
+/// The codes of the recorded problems that have ended since, given the current ones.
+pub fn ended_problems(audit: &Audit, operation: &str, problems: &[FollowerProblem]) -> Vec<String> {
+    let latest =
+        problem_notes(audit, operation).filter_map(|note| Some((note.detail.split(':').next()?, note)));
+    let open = BTreeMap::from_iter(latest).into_iter().filter(|(_, note)| note.verb == PROBLEM);
+    open.map(|(code, _)| code.to_owned())
+        .filter(|code| problems.iter().all(|one| one.code != *code))
+        .collect()
+}
+
+fn problem_notes<'a>(audit: &'a Audit, operation: &str) -> impl Iterator<Item = &'a Note> {
+    let notes = audit.entries().map(|entry| &entry.note);
+    notes.filter(move |note| {
+        note.subject == operation && [PROBLEM, PROBLEM_ENDED].contains(&note.verb.as_str())
     })
 }
 
@@ -110,7 +131,6 @@ fn packed(versions: String, verb: &'static str, lines: &[String]) -> Observation
 mod tests {
     use super::*;
     use crate::check::testing::healthy;
-    use crate::state::audit::Note;
 
     #[test]
     fn start_has_each_minor_version_and_warnings_first() {
@@ -157,6 +177,25 @@ mod tests {
         let codes = Vec::from_iter(audit.entries().filter_map(|entry| entry.note.detail.get(4..8)));
         assert_eq!(codes, ["3103", "3107", "3107", "3107", "3107", "3107"]);
         assert!(new_problem(&audit, "b", &[problem("PGL-3107", String::new(), true)]).is_some());
+    }
+
+    #[test]
+    fn problem_ends_once_and_can_return() {
+        let hung = [FollowerProblem {
+            code: "PGL-3103".into(),
+            needs_attention: true,
+            ..FollowerProblem::default()
+        }];
+        let mut audit = Audit::default();
+        for (round, problems) in (0..).zip([&hung[..], &hung, &[], &[], &hung]) {
+            let begun = new_problem(&audit, "a", problems).map(|detail| (PROBLEM, detail));
+            let ended = ended_problems(&audit, "a", problems).pop().map(|code| (PROBLEM_ENDED, code));
+            if let Some((verb, detail)) = begun.or(ended) {
+                audit.record(round, jiff::Timestamp::UNIX_EPOCH, "", "", Note::new(verb, "", "a", detail));
+            }
+        }
+        let verbs = Vec::from_iter(audit.entries().map(|entry| entry.note.verb.as_str()));
+        assert_eq!(verbs, [PROBLEM, PROBLEM_ENDED, PROBLEM]);
     }
 
     #[test]

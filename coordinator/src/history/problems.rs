@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgleap_core::observations::{PROBLEM, new_problem};
+use pgleap_core::observations::{PROBLEM, PROBLEM_ENDED, ended_problems, new_problem};
 use pgleap_proto::states::OperationState;
 
 use crate::api::{Api, Extent};
@@ -19,9 +19,16 @@ pub(crate) async fn record_problems(api: Arc<Api>, raft: Raft) {
         let Ok(reply) = api.status_of("", Extent::Known).await else { continue };
         // Clients may be waiting for the log during a switchover.
         for status in reply.operations.iter().filter(|status| !status.is(OperationState::Switching)) {
-            let detail = new_problem(&raft.latest().state.audit, &status.operation, &status.problems);
-            if let Some(detail) = detail {
-                record(&raft, &status.cluster, &status.operation, vec![(PROBLEM, detail)]).await;
+            let (audit, operation) = (&raft.latest().state.audit, &status.operation);
+            let mut entries =
+                Vec::from_iter(new_problem(audit, operation, &status.problems).map(|one| (PROBLEM, one)));
+            // A new Raft leader has no problems to show until it has polled the agents.
+            if status.is(OperationState::Waiting) && (status.idle || status.needs_attention) {
+                let ended = ended_problems(audit, operation, &status.problems);
+                entries.extend(ended.into_iter().map(|code| (PROBLEM_ENDED, code)));
+            }
+            for entry in entries {
+                record(&raft, &status.cluster, operation, vec![entry]).await;
             }
         }
     }

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_core::format::{self, labelled};
-use pgleap_core::observations::{self, FINDINGS, PROBLEM, SEPARATOR, SETTINGS, VERSIONS};
+use pgleap_core::observations::{self, FINDINGS, PROBLEM, PROBLEM_ENDED, SEPARATOR, SETTINGS, VERSIONS};
 use pgleap_core::state::Operation;
 use pgleap_core::state::audit::{
     ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, Note, REFUSALS_KEPT, VALIDATED,
@@ -60,7 +60,8 @@ impl Report {
                     .map(move |line| (entry.at, entry.by.clone(), line.to_owned()))
             }))
         };
-        let results = [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM][..], &observations::VERBS].concat();
+        let results =
+            [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM, PROBLEM_ENDED][..], &observations::VERBS].concat();
         let commands = entries.iter().filter(|entry| !results.contains(&entry.note.verb.as_str()));
         let accepts = |event: &Event| event.kind == "abandoned" || !event.accepted.is_empty();
 
@@ -114,7 +115,12 @@ impl Report {
                 ("Dry runs", rows(recorded(DRY_RUN).map(|(at, by, text)| (at, by, capitalized(&text))))),
                 ("Findings", latest(FINDINGS)),
                 ("Changed settings", latest(SETTINGS)),
-                ("Problems", rows(recorded(PROBLEM))),
+                (
+                    "Problems",
+                    rows(recorded(PROBLEM).chain(
+                        recorded(PROBLEM_ENDED).map(|(at, by, code)| (at, by, format!("{code} has ended"))),
+                    )),
+                ),
                 ("Validation", rows(validations(operation).chain(recorded(VALIDATED)))),
                 ("Consents", rows(recorded(CONSENT).chain(events(accepts)))),
                 ("Timeline", rows(events(is_notable).chain(phases(operation)))),

@@ -45,6 +45,9 @@ pub(super) fn checklist(
     html! {
         ul class="rows checklist" {
             @for one in blockers { (blocker(one, form)) }
+            @if let Some(transactions) = dry_run.map(|dry_run| &dry_run.in_the_way).filter(|all| !all.is_empty()) {
+                (item(Mark::Wait, html! { "The attempts will be aborted unless these transactions end:" (lines(transactions)) }))
+            }
             @for (mark, text) in checks(status, blockers, dry_run.is_some()) { (item(mark, html! { (text) })) }
         }
     }

@@ -81,10 +81,9 @@ pub(in crate::web) fn question(
         }
         @if let Some(dry_run) = dry_run.filter(|dry_run| dry_run.reason.is_empty()) {
             section {
-                h2 { "The dry run succeeded" @if !blockers.is_empty() { ", assuming the consents above" } }
+                h2 { "The dry run succeeded" @if !dry_run.in_the_way.is_empty() { ", but transactions are in the way" } @if !blockers.is_empty() { ", assuming the consents above" } }
                 p { "No client was moved. A real run would do this:" }
                 ol { @for what in &dry_run.course { li { (what) } } }
-                @if !dry_run.in_the_way.is_empty() { p { "It would wait for these transactions first:" } (lines(&dry_run.in_the_way)) }
                 (lines(&dry_run.notes))
             }
         }

@@ -97,6 +97,7 @@ pub(super) fn words(status: &OperationStatus) -> String {
     let parts = [
         status.rehearsal.then_some("rehearsal"),
         Some(stage),
+        aborted(status).map(|last| if last.to == "old" { "rollback aborted" } else { "switchover aborted" }),
         health,
         (!status.held.is_empty()).then_some("held"),
     ];
@@ -106,6 +107,7 @@ pub(super) fn words(status: &OperationStatus) -> String {
 pub(super) fn badge(status: &OperationStatus) -> Html {
     let tone = match status.state() {
         _ if needs_attention(status) => "bad",
+        Some(Waiting) if aborted(status).is_some() => "warn",
         Some(Waiting) => Health::of(status).words_and_tone().1,
         Some(Finished) => "good",
         Some(Running | Switching | Finishing | Cancelling) => "busy",
@@ -130,6 +132,12 @@ pub(super) fn explanation(status: &OperationStatus) -> String {
             capitalized(&text)
         };
     }
+    if let Some(last) = aborted(status) {
+        return format!(
+            "The writes have not moved to PostgreSQL {other}: {}",
+            with_code(&last.reason, &last.code)
+        );
+    }
     match (Health::of(status), status.lag_bytes()) {
         (Health::Good, _) if has_moved(status) => {
             format!("PostgreSQL {other} is kept up to date for a rollback until you finish.")
@@ -141,6 +149,11 @@ pub(super) fn explanation(status: &OperationStatus) -> String {
         }
         _ => "The state of both clusters is being checked.".to_owned(),
     }
+}
+
+/// The latest switchover or rollback, if it was aborted and the operation waits for the next one.
+fn aborted(status: &OperationStatus) -> Option<&pgleap_proto::fleet::LastSwitchover> {
+    status.traffic.as_ref()?.last.as_ref().filter(|last| !last.decided && status.is(Waiting))
 }
 
 pub(super) fn has_code(blocker: &Blocker, codes: &[Code]) -> bool {

@@ -198,6 +198,25 @@ fn healthy_page_has_labelled_charts() {
 }
 
 #[test]
+fn aborted_switchover_and_its_transactions_come_first() {
+    let mut status = healthy().status;
+    let last = LastSwitchover {
+        to: "new".into(),
+        reason: "transactions did not end".into(),
+        ..LastSwitchover::default()
+    };
+    status.traffic.as_mut().unwrap().last = Some(last);
+    let badge = state::badge(&status).into_string();
+    assert!(badge.contains("badge warn") && badge.contains("switchover aborted"), "{badge}");
+    assert!(state::explanation(&status).ends_with("transactions did not end"));
+
+    let dry_run =
+        pgleap_proto::fleet::TrySwitchoverReply { in_the_way: vec!["pid 7".into()], ..Default::default() };
+    let checklist = checklist::checklist(&status, Some(&dry_run), None).into_string();
+    assert!(checklist.contains("! Wait") && checklist.contains("pid 7"), "{checklist}");
+}
+
+#[test]
 fn chosen_range_is_shown_in_full() {
     check(
         "six-hours",
@@ -316,7 +335,7 @@ fn every_code_links_to_a_page() {
     let aborted = LastSwitchover { reason: "too slow".into(), code: "PGL-4225".into(), ..Default::default() };
     cluster.status.traffic.as_mut().unwrap().last = Some(aborted);
     cluster.status.evidence = vec!["see PGL-3001".into()];
-    let expected = [(r#"href="/codes/PGL-4225""#, 1), (r#"href="/codes/PGL-3001""#, 1)];
+    let expected = [(r#"href="/codes/PGL-4225""#, 2), (r#"href="/codes/PGL-3001""#, 1)];
     check("aborted", operation(&visitor(), &cluster, ""), &expected);
 }
 
