@@ -49,6 +49,8 @@ pub struct Switchover {
     ///
     /// differing-rows: a validation found tables that differ.
     ///
+    /// unvalidated: a minor release can lose changes, and no validation has ended within the last hour.
+    ///
     /// direct-clients: sessions bypass the poolers and will lose access, or no pooler is declared.
     ///
     /// direct-clients:ROLE, direct-clients:ROLE:APPLICATION: only these sessions will lose access.

@@ -229,9 +229,9 @@ async fn with_json_every_subcommand_prints_only_json() {
         alice.json(line).await.unwrap();
     }
     alice.json("diff ledger").await.unwrap();
-    alice.json("switchover ledger").await.unwrap();
     // The new primary is running at this point.
     fixture.agents[2].inspected(fixture.facts("db1"));
+    alice.json("switchover ledger").await.unwrap();
     for line in ["status", "reverse ledger", "switchover ledger --no-wait", "watch ledger --until-idle"] {
         alice.json(line).await.unwrap();
     }
@@ -307,6 +307,7 @@ async fn validate_runs_on_the_subscriber() {
     alice.run("watch ledger --until-idle").await.unwrap();
     let differs = alice.run("validate ledger --tables orders,audit.* --sample 5 --indexes").await;
     assert!(matches!(differs, Err(Failure::NeedsAttention)), "{differs:?}");
+    fixture.agents[2].inspected(fixture.facts("db1"));
     alice.run("switchover ledger").await.unwrap();
     let differs = alice.run("validate ledger --resume").await;
     assert!(matches!(differs, Err(Failure::NeedsAttention)), "{differs:?}");

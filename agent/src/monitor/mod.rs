@@ -25,6 +25,7 @@ mod throughput;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use pgleap_common::tls::TlsIdentity;
@@ -52,6 +53,9 @@ use nodes::NodeMonitors;
 use primaries::STALE_US;
 use reads::stand_in::StandIn;
 use sampler::{Sample, Sampler};
+
+/// Shorter than the coordinator waits for a poll, so that it can tell a hung server from a lost agent.
+const POLL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The agent's work between switchovers.
 pub struct Monitor {
@@ -178,7 +182,16 @@ impl Monitor {
                     ..Default::default()
                 };
                 let mut sampler = Sampler::new(record, side);
-                let mut reply = observed(sampler.without_lag(why).await);
+                let is_poll = request.cluster.is_none() && !request.read_ddl;
+                let limit = if is_poll { POLL_TIMEOUT } else { Duration::MAX };
+                let sample = tokio::time::timeout(limit, sampler.without_lag(why)).await;
+                let hung = |_| {
+                    StepError::new(
+                        Code::ServerDown,
+                        format!("PostgreSQL on node {} does not respond", node.name),
+                    )
+                };
+                let mut reply = observed(sample.map_err(hung)?);
                 // A slow monitor must not hide a stalled subscription. The reply is as old as its oldest part.
                 if let Some(stale) = stale.map(observed)
                     && reply.fenced

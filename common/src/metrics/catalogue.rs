@@ -58,7 +58,7 @@ pub const COORDINATOR: &[Metric] = &[
     (
         "pgleap_operation_problems",
         "cluster, kind",
-        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, conflicts, disk, vacuum, slots-released, task, unknown",
+        "Number of problems by kind: apply-failing, apply-disabled, apply-slow, apply-blocked, conflicts, disk, vacuum, slots-released, task, unknown",
     ),
     (
         "pgleap_task_last_success_timestamp_seconds",

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use pgleap_common::units::count;
-use pgleap_core::apply_health::{CONFLICTS, DDL, Kind, LAG, Problem};
+use pgleap_core::apply_health::{DDL, Kind, Problem};
 use pgleap_core::check::DIRECT_CLIENT_PREFIX;
 use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::definitions::accept::PREFIX;
 use pgleap_core::format::blocker_lines;
 use pgleap_core::plan::{Side, TrafficTopology};
+use pgleap_core::state::Operation;
 use pgleap_core::state::audit::shortened;
-use pgleap_core::state::{Operation, READS};
 use pgleap_core::wal_health::lacks_room;
 use pgleap_proto::bounds::MAX_REFUSAL_BYTES;
 use pgleap_proto::fleet::Blocker;
@@ -19,9 +19,8 @@ use pgleap_proto::traffic::KeptWal;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
 
-use super::comparisons::DIFFERING_ROWS;
 use super::inspection::Inspection;
-use super::{Api, configuration, consents, follower_status, unreplicated};
+use super::{Api, acceptable, follower_status};
 use crate::driver::{Mismatches, observe, wait_until_applied};
 
 /// The number of objects that a blocker names.
@@ -67,7 +66,7 @@ struct Results {
 impl Api {
     /// Why writes cannot be switched to the subscriber. Changes nothing on the clusters.
     ///
-    /// If agents are of another release, or the primary that accepts writes cannot be inspected, those are the only
+    /// If agents are of another release, or a primary cannot be inspected, those are the only
     /// blockers, because the other checks would fail for the same reason.
     pub(super) async fn blockers(
         &self,
@@ -119,8 +118,13 @@ impl Api {
         topology: &TrafficTopology,
         accepted: &[String],
     ) -> Result<Results, Diagnostic> {
-        let inspection =
-            async { Box::pin(self.inspect_primaries(operation, topology, Some(accepted))).await.blockers };
+        let inspection = async {
+            let blockers =
+                Box::pin(self.inspect_primaries(operation, topology, Some(accepted))).await.blockers?;
+            // The other checks would wait for that target.
+            let mut errors = blockers.iter().flat_map(|blocker| &blocker.diagnostic);
+            errors.find(|error| error.is(Code::PrimaryUnreachable)).cloned().map_or(Ok(blockers), Err)
+        };
         let replication = async {
             let subscriber = (operation.id.as_str(), topology, operation.traffic.writer.other());
             let limits = (&operation.plan.traffic, accepted);
@@ -235,17 +239,6 @@ fn hint(verb: &str, cluster: &str, blockers: &[Blocker], accepted: &[String]) ->
         all if all == blockers.len() => format!("Fix the cause, or accept the consequences with {command}."),
         _ => format!("Fix the blockers that have no override. To accept the others, run {command}."),
     }
-}
-
-/// The values of `--accept`.
-pub fn acceptable() -> Vec<&'static str> {
-    let others = [READS, CONFLICTS, LAG, DDL, DIFFERING_ROWS];
-    unreplicated::NAMES
-        .into_iter()
-        .chain(others)
-        .chain(consents::NAMES)
-        .chain(configuration::PARTS.map(|part| part.accept))
-        .collect()
 }
 
 /// Rejects unknown values of `--accept`. The schema comparison checks those of single differences.

@@ -23,6 +23,10 @@ use pgleap_core::state::audit::shortened;
 /// The value of `--accept` for tables in which a validation found differing rows.
 pub(super) const DIFFERING_ROWS: &str = "differing-rows";
 
+/// The value of `--accept` for a minor release that can lose changes, without a recent validation.
+pub(super) const UNVALIDATED: &str = "unvalidated";
+/// How long a validation counts as recent.
+const RECENT_VALIDATION: Duration = Duration::from_secs(3600);
 /// Longest wait for the validation results of one agent.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for an agent to read which tables it is comparing, in every database.
@@ -64,14 +68,12 @@ impl Api {
             compared = self.compare_definitions(operation, topology).await;
             compared.iter_mut().for_each(|now| now.differences.retain(|one| known.contains(&one.object)));
         }
-        // The status reports that itself, and only until the agent is updated.
-        if compared.as_ref().is_err_and(|error| error.is(Code::AgentTooOld)) {
-            return compared;
-        }
+        // The status reports the cause itself, and only while it lasts.
+        let compared = compared?;
         let plan = &operation.plan;
-        let blockers = evaluate_schemas(compared.clone(), &plan.cluster, plan.records_schema(), &[]);
+        let blockers = evaluate_schemas(Ok(compared.clone()), &plan.cluster, plan.records_schema(), &[]);
         self.schemas.put(&schema_key(operation), blockers);
-        compared
+        Ok(compared)
     }
 
     /// The status starts no comparison itself: that locks the tables of views, and could deadlock with a migration
@@ -119,6 +121,27 @@ impl Api {
             return Vec::new();
         }
         let unfinished = if wait { self.wait_for_comparisons(operation, topology).await.err() } else { None };
+        let results = self.latest_validations(operation, topology).await;
+        let differing = evaluate_rows(results, &operation.plan.cluster, topology.old.what.pglogical);
+        unfinished.into_iter().chain(differing).collect()
+    }
+
+    /// A blocker if one of these `server_version_num` can lose changes, and no complete validation is recent.
+    pub(super) async fn unvalidated_release(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        versions: impl IntoIterator<Item = u32>,
+    ) -> Option<Blocker> {
+        let faulty = versions.into_iter().find(|version| pgleap_core::check::can_lose_changes(*version))?;
+        require_validation(
+            &self.latest_validations(operation, topology).await,
+            faulty,
+            &operation.plan.cluster,
+        )
+    }
+
+    async fn latest_validations(&self, operation: &Operation, topology: &TrafficTopology) -> Vec<Comparison> {
         let mut by_host = self.validations(operation, topology);
         // A validation may have completed since the monitor's last poll.
         let poll = |at| observe(&self.agents, &operation.id, at, RPC_TIMEOUT);
@@ -126,12 +149,7 @@ impl Api {
         for (at, reply) in [(&topology.old, old), (&topology.new, new)] {
             by_host.extend(reply.map(|reply| (at.host.clone(), reply.comparisons)));
         }
-        let differing = evaluate_rows(
-            by_host.into_values().flatten().collect(),
-            &operation.plan.cluster,
-            topology.old.what.pglogical,
-        );
-        unfinished.into_iter().chain(differing).collect()
+        by_host.into_values().flatten().collect()
     }
 
     /// As [`Api::row_blockers`], from the monitor's last poll.
@@ -203,6 +221,22 @@ fn schema_key(operation: &Operation) -> String {
     format!("{} {}", operation.id, operation.traffic.count)
 }
 
+fn require_validation(results: &[Comparison], version: u32, cluster: &str) -> Option<Blocker> {
+    if results
+        .iter()
+        .any(|result| result.scope.is_empty() && result.seconds_ago <= RECENT_VALIDATION.as_secs())
+    {
+        return None;
+    }
+    let message = format!(
+        "this minor release of PostgreSQL {} has bugs that can lose changes, and the rows were not compared within the last hour",
+        pgleap_common::pg_version::PgVersion::of_number(version)
+    );
+    let error = Diagnostic::new(Code::RewritesNotCompared, message)
+        .with_hint(format!("Run \"pgleap validate {cluster}\"."));
+    Some(blocker(error, Some(UNVALIDATED), Vec::new()))
+}
+
 /// A blocker while tables differ according to the latest complete validation, or to a later one.
 fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool) -> Option<Blocker> {
     let complete =
@@ -241,19 +275,20 @@ fn evaluate_schemas(
     recorded: bool,
     accepted: &[String],
 ) -> Vec<Blocker> {
-    let incomplete = |error: Diagnostic| {
+    let incomplete = |error: Diagnostic, accept| {
         let error = error
             .context("could not compare the schemas of the two clusters")
             .with_code(Code::SchemasNotCompared)
             .with_hint(format!("Try again when \"pgleap diff {cluster}\" returns a complete result."));
-        vec![blocker(error, Some(DDL), Vec::new())]
+        vec![blocker(error, accept, Vec::new())]
     };
     let (differences, stall) = match compared {
-        Err(error) => return incomplete(error),
+        // The next try may succeed, so no consent is offered.
+        Err(error) => return incomplete(error, None),
         Ok(Compared { left_out: 0, differences, stall, .. }) => (differences, stall),
         Ok(Compared { left_out, .. }) => {
             let objects = count(left_out, "differing object was", "differing objects were");
-            return incomplete(Diagnostic::unspecified(format!("{objects} omitted")));
+            return incomplete(Diagnostic::unspecified(format!("{objects} omitted")), Some(DDL));
         }
     };
     let values = accept::values(&differences);
@@ -328,13 +363,25 @@ mod tests {
     }
 
     #[test]
+    fn a_faulty_release_needs_a_complete_and_recent_validation() {
+        let accept = |seconds_ago, scope: &str| {
+            let result = Comparison { seconds_ago, scope: scope.into(), ..Comparison::default() };
+            require_validation(&[result], 150_012, "shop").map(|blocker| blocker.accept.concat())
+        };
+        assert_eq!(accept(3600, ""), None);
+        assert_eq!(accept(3601, "").as_deref(), Some(UNVALIDATED));
+        assert_eq!(accept(1, "5 % of the rows").as_deref(), Some(UNVALIDATED));
+        assert_eq!([90_624, 150_012, 150_018].map(pgleap_core::check::can_lose_changes), [true, true, false]);
+    }
+
+    #[test]
     fn failed_or_partial_schema_comparison_is_a_blocker() {
         let partial = found(&[]).map(|compared| Compared { left_out: 37, ..compared });
         let table = |class| found(&[difference(class, "app", "public.t")]);
         let many: Vec<_> =
             (0..12).map(|n| difference(Class::Missing, "app", &format!("public.t{n}"))).collect();
         for (compared, code, accept, data) in [
-            (failed("lock timeout"), Code::SchemasNotCompared, "ddl", "lock timeout"),
+            (failed("lock timeout"), Code::SchemasNotCompared, "", "lock timeout"),
             (partial, Code::SchemasNotCompared, "ddl", "37"),
             (table(Class::Unexplained), Code::SchemasDiffer, "ddl:public.t", "table public.t"),
             (table(Class::Missing), Code::SchemasDiffer, "ddl:public.t", "lacks"),

@@ -10,30 +10,34 @@ use super::blockers::{blocker, first_items};
 
 const MAX_LINE_BYTES: usize = 300;
 
+pub(super) const AUTHENTICATION: &str = "authentication";
+pub(super) const SETTINGS: &str = "settings";
+pub(super) const PATRONI_SETTINGS: &str = "patroni-settings";
+
 /// A part of the configuration.
-pub(super) struct Part {
+struct Part {
     /// The value of `--accept`.
-    pub accept: &'static str,
+    accept: &'static str,
     what: &'static str,
     hint: &'static str,
     compare: fn(&[ConfigurationItem], &[ConfigurationItem]) -> Vec<String>,
 }
 
-pub(super) const PARTS: [Part; 3] = [
+const PARTS: [Part; 3] = [
     Part {
-        accept: "authentication",
+        accept: AUTHENTICATION,
         what: "client authentication rules",
         hint: "Give all nodes the same rules. On the fenced primary, they are in pg_hba.conf.pgleap-open.",
         compare: configuration::authentication,
     },
     Part {
-        accept: "settings",
+        accept: SETTINGS,
         what: "settings",
         hint: "Give both clusters the same values, in their files or with \"patronictl edit-config\", and reload.",
         compare: configuration::settings,
     },
     Part {
-        accept: "patroni-settings",
+        accept: PATRONI_SETTINGS,
         what: "dynamic settings of Patroni",
         hint: "Give both clusters the same values with \"patronictl edit-config\".",
         compare: configuration::patroni,

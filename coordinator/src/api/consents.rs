@@ -19,10 +19,6 @@ use pgleap_core::plan::{Side, TrafficTopology, by_host};
 pub(super) const NO_ARCHIVE: &str = "no-archive";
 /// A pooler logs in to the source, and the target would reject it.
 pub(super) const POOLER_LOGINS: &str = "pooler-logins";
-/// The values of `--accept` for this module's blockers.
-pub(super) const NAMES: [&str; 5] =
-    [DIRECT_CLIENTS, POOLER_LOGINS, NO_SYNCHRONOUS_STANDBY, NO_ARCHIVE, NO_QUORUM];
-
 /// Longest wait for the agent of a pooler's host.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before clients that seem to be direct are checked again: a pooler may have closed a session between

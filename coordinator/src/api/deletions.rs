@@ -140,6 +140,10 @@ impl Api {
             }
             Extent::Cluster => self.all_only_copies(operation, topology).await,
         };
+        // The retired cluster keeps them, but nothing can compare or repair them afterwards.
+        if extent == Extent::LocalWrites && has_accepted_writes(operation) {
+            losses.extend(self.differing_rows(operation, topology).await);
+        }
         if matches!(extent, Extent::Copies | Extent::LocalWrites) {
             losses.extend(self.other_primary(operation, topology).await.err());
         }
@@ -273,10 +277,7 @@ impl Api {
         if !has_written {
             return found;
         }
-        for blocker in self.row_blockers(operation, topology, &[], false).await {
-            let text = format!("the rows on node {subscriber} that differ in {}", blocker.items.join(", "));
-            found.push(LossKind::DifferingRows.of("", text));
-        }
+        found.extend(self.differing_rows(operation, topology).await);
         match self.tables_of_subscriber(operation, topology).await {
             Ok(tables) => found.extend(tables.iter().map(|table| {
                 let (name, database) = (&table.name, &table.database);
@@ -287,6 +288,12 @@ impl Api {
             Err(failure) => found.push(uninspected(subscriber, &failure.message)),
         }
         found
+    }
+
+    async fn differing_rows(&self, operation: &Operation, topology: &TrafficTopology) -> Option<OnlyCopy> {
+        let subscriber = &topology.leader(operation.traffic.writer.other()).what.name;
+        let tables = self.row_blockers(operation, topology, &[], false).await.pop()?.items.join(", ");
+        Some(LossKind::DifferingRows.of("", format!("the rows on node {subscriber} that differ in {tables}")))
     }
 
     /// Fails unless the cluster that stays has a primary. Returns whether the operation has yet to follow its promotion.

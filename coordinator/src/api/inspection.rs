@@ -15,6 +15,7 @@ use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
 
+use super::blockers::blocker;
 use super::client_path::refused_by_primary;
 use super::consents::{NO_ARCHIVE, POOLER_LOGINS, lost_safeguards, refused_logins, safeguards};
 use super::{Api, configuration, unreplicated};
@@ -131,8 +132,7 @@ impl Api {
                 self.query_primary(topology, to.other(), query(false)),
                 self.query_primary(topology, to, query(accepted.is_some() && is_open(NO_ARCHIVE)))
             );
-            // If the target cannot be inspected, the switchover fails when it prepares the target, and
-            // reports the reason.
+            let uninspected = target.as_ref().err().map(|error| blocker(error.clone(), None, Vec::new()));
             let (source, target) = (source?, target.ok());
             let new = target.as_ref().filter(|_| accepted.is_some() && to == Side::New);
             if let Some(observation) = new.and_then(|new| before_switchover(&source, new)) {
@@ -157,7 +157,10 @@ impl Api {
             });
             let mut blockers =
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
+            blockers.splice(..0, uninspected);
             blockers.extend(consents);
+            let versions = [&source].into_iter().chain(&target).map(|server| server.version_num);
+            blockers.extend(self.unvalidated_release(operation, topology, Vec::from_iter(versions)).await);
             blockers.extend(target.iter().flat_map(|target| match to {
                 Side::New => configuration::blockers(&source, target),
                 Side::Old => configuration::blockers(target, &source),
@@ -189,7 +192,7 @@ impl Api {
         self.query_primary(topology, side, NodeQuery { without_contents: true, ..NodeQuery::default() }).await
     }
 
-    async fn query_primary(
+    pub(super) async fn query_primary(
         &self,
         topology: &TrafficTopology,
         side: Side,

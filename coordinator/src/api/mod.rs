@@ -9,6 +9,7 @@ mod comparisons;
 mod configuration;
 mod consents;
 mod control;
+mod costs;
 mod databases;
 mod ddl;
 mod deletions;
@@ -60,7 +61,7 @@ pub(crate) mod tests;
 #[cfg(test)]
 mod traffic_tests;
 
-pub use blockers::acceptable;
+pub use costs::acceptable;
 pub(crate) use error::find;
 pub use forecast::seconds_left;
 pub use members::MembersApi;

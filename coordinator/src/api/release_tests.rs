@@ -110,7 +110,6 @@ async fn comparison_that_an_update_has_prevented_leaves_no_blocker() {
 async fn agent_of_a_standby_prevents_a_switchover_and_a_rollback_until_it_is_updated() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
-    fixture.agents[2].inspected(fixture.facts("db1"));
     let everything = acceptable();
     for (side, name) in [(Side::New, "new"), (Side::Old, "old")] {
         let pauses = || fixture.agents[0].moved().iter().filter(|moved| moved.call == "pause").count();

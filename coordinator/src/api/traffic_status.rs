@@ -39,7 +39,7 @@ pub(super) fn present(operation: &Operation, now: &TrafficNow, monitored: Durati
             LastSwitchover { connect_to, ..last(known) }
         }),
         balancers: topology.balancers.iter().map(|at| balancer(&at.what.name, now, settled)).collect(),
-        nodes: nodes(&topology, now, settled),
+        nodes: nodes(&topology, now, settled, operation.traffic.switchover.is_some()),
         comparisons: comparisons(now),
         earlier: operation.traffic.earlier.iter().map(|known| last(known)).collect(),
         max_lag_bytes: operation.plan.traffic.lag.max_lag_bytes,
@@ -145,7 +145,7 @@ fn comparisons(now: &TrafficNow) -> Vec<Comparison> {
     latest
 }
 
-fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<NodeStatus> {
+fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool, is_switching: bool) -> Vec<NodeStatus> {
     let one = |side: Side, node: &Node| {
         let (name, scope) = (&node.name, scope(node));
         let unknown = |reason: &str| NodeStatus {
@@ -164,6 +164,9 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool) -> Vec<Nod
         };
         match now.nodes.get(name) {
             None => NodeStatus { being_looked_at: !settled, ..unknown("not polled yet") },
+            Some(Err(_)) if is_switching => {
+                NodeStatus { being_looked_at: true, ..unknown("not polled during a switchover") }
+            }
             Some(Err(why)) => unknown(why),
             Some(Ok(observation)) => {
                 let ObserveReply { running, in_recovery, fenced, lag_bytes, lag_ms, reason, strays, .. } =

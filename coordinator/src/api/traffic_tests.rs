@@ -49,6 +49,8 @@ pub(super) async fn ready(fixture: &Fixture) -> (Serving, FleetClient<Channel>) 
     client.apply_fleet(fixture.apply()).await.unwrap();
     client.start(start("s-1")).await.unwrap();
     events_until(&mut client, "ledger", "waiting").await;
+    // The new primary is running now.
+    fixture.agents[2].inspected(fixture.facts("db1"));
     (serving, client)
 }
 
@@ -81,7 +83,7 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         (ErrorCode::DataNotReplicated, "large-objects"),
         (ErrorCode::DataNotReplicated, "unlogged-tables"),
         (ErrorCode::DirectClients, "direct-clients"),
-        (ErrorCode::SchemasNotCompared, "ddl"),
+        (ErrorCode::SchemasNotCompared, ""),
         (ErrorCode::ValidationFoundDifferences, "differing-rows"),
     ];
     let summary = super::blockers::tests::summary(&reply.blockers);
@@ -92,19 +94,21 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
     assert_eq!(refusal, diagnostic(&client.try_switchover(dry_run(false)).await.unwrap_err()));
     assert!(refusal.is(ErrorCode::DataNotReplicated), "{refusal:?}");
     assert!(expected.iter().all(|(code, _)| refusal.detail.contains(&code.to_string())), "{refusal:?}");
-    let values = expected.map(|(_, value)| value);
+    let values =
+        Vec::from_iter(expected.into_iter().map(|(_, value)| value).filter(|value| !value.is_empty()));
     let command = format!("pgleap switchover ledger --accept {}", values.join(","));
     assert!(refusal.hint.contains(&command), "{refusal:?}");
 
-    // The status has the latest schema comparison, and the rest after the monitor's next poll.
+    // A failed comparison does not linger in the status, which has the rest after the monitor's next poll.
+    let lasting = Vec::from_iter(reply.blockers.into_iter().filter(|blocker| !blocker.accept.is_empty()));
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
         let status = status(&mut client).await;
         assert!(status.deferred_checks.iter().any(|check| check.contains("schema")), "{status:#?}");
-        if status.blockers == reply.blockers {
+        if status.blockers == lasting {
             assert!(status.next.starts_with("pgleap status ledger   (resolve"), "{}", status.next);
             assert!(
-                status.schema_comparison_age_seconds.is_some() && status.inspection_age_seconds.is_some()
+                status.schema_comparison_age_seconds.is_none() && status.inspection_age_seconds.is_some()
             );
             break;
         }
@@ -112,10 +116,9 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 
-    // A later comparison replaces that result.
     fixture.agents[2].fails_definitions(None);
     client.try_switchover(dry_run(true)).await.unwrap();
-    assert!(status(&mut client).await.blockers.iter().all(|blocker| blocker.accept != ["ddl"]));
+    assert!(status(&mut client).await.schema_comparison_age_seconds.is_some());
 
     assert_eq!(switch(&mut client, to(Side::New, "w-1", &values)).await.traffic.unwrap().writer, "new");
     serving.stop().await;
@@ -125,7 +128,6 @@ async fn status_dry_run_and_refusal_report_the_same_blockers() {
 async fn ddl_behind_stalled_replication_is_not_a_lasting_difference() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
-    fixture.agents[2].inspected(fixture.facts("db1"));
     let object = Some(ObjectName { database: "app".into(), kind: "table".into(), name: "public.t".into() });
     fixture.agents[0].defines(
         definitions_request::State::Now,
@@ -175,15 +177,14 @@ async fn failed_validation_and_failing_replication_are_recorded_for_the_report()
 }
 
 #[tokio::test]
-async fn a_failed_schema_comparison_needs_consent() {
+async fn a_failed_schema_comparison_blocks_and_offers_no_consent() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
-    fixture.agents[2].inspected(fixture.facts("db1"));
     fixture.agents[2].fails_definitions(Some(Status::failed_precondition("lock timeout")));
     let refused = client.switchover(to(Side::New, "w-0", &[])).await.unwrap_err();
     let error = diagnostic(&refused);
     assert!(error.is(ErrorCode::SchemasNotCompared) && error.message.contains("lock timeout"), "{error:?}");
-    assert!(error.hint.contains("--accept ddl"), "{error:?}");
+    assert!(!error.hint.contains("--accept"), "{error:?}");
     let switched = switch(&mut client, to(Side::New, "w-1", &["ddl"])).await;
     assert_eq!(switched.traffic.unwrap().writer, "new");
     fixture.agents[2].fails_definitions(None);
@@ -195,7 +196,6 @@ async fn a_failed_schema_comparison_needs_consent() {
 async fn differing_rows_need_consent_in_both_directions() {
     let fixture = Fixture::movable().await;
     let (serving, mut client) = ready(&fixture).await;
-    fixture.agents[2].inspected(fixture.facts("db1"));
     let unresolved_tables = vec!["app: public.orders".into()];
     fixture.agents[2].validated(Comparison {
         unresolved: Some(1),

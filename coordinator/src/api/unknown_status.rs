@@ -8,6 +8,7 @@ use pgleap_core::plan::TrafficTopology;
 use pgleap_core::state::{Operation, Status as Lifecycle};
 use pgleap_proto::fleet::suggestion::Subcommand;
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus, WalStatus};
+use pgleap_proto::side::Side;
 use pgleap_proto::traffic::KeptWal;
 use pgleap_proto::{Code, Diagnostic, Next};
 use tokio::time::Instant;
@@ -67,7 +68,24 @@ pub(super) fn add(
     // The first fact of a node explains its others, and an unreachable node explains the lag of the others.
     overdue.dedup_by_key(|one| (one.name, one.fact == Fact::Reads));
     overdue.sort_by_key(|one| one.fact);
-    let problems: Vec<FollowerProblem> = overdue.into_iter().map(|one| problem(one, now)).collect();
+    let problems: Vec<FollowerProblem> = overdue
+        .into_iter()
+        .map(|one| match now.hung.contains(one.name) && one.fact != Fact::Reads {
+            true => FollowerProblem {
+                message: format!(
+                    "PostgreSQL on node {} does not respond; {}",
+                    one.name,
+                    effect(&topology, operation.traffic.writer, one.name)
+                ),
+                cure: format!(
+                    "Its agent is running. Check the postmaster, and the load and the disks of host \"{}\".",
+                    one.host
+                ),
+                ..problem(one, now)
+            },
+            false => problem(one, now),
+        })
+        .collect();
 
     let (is_ready, cluster) = (operation.status == Lifecycle::Ready, &operation.plan.cluster);
     // The steps or the switchover that have just completed are recent evidence, too.
@@ -146,6 +164,21 @@ fn missing_facts<'t>(
         })
     });
     missing.collect()
+}
+
+/// What the loss of a node means for clients and for the rollback.
+fn effect(topology: &TrafficTopology, writer: Side, node: &str) -> &'static str {
+    let is_primary = |side| topology.leader(side).what.name == node;
+    match writer {
+        _ if is_primary(writer) => "clients cannot write",
+        Side::Old if is_primary(Side::New) => {
+            "writes are not affected, but no switchover is possible until it has caught up"
+        }
+        Side::New if is_primary(Side::Old) => {
+            "writes are not affected, but no rollback is possible until it has caught up"
+        }
+        _ => "it is a standby, so only its readers are affected",
+    }
 }
 
 fn problem(missing: &Missing<'_>, now: &TrafficNow) -> FollowerProblem {

@@ -10,11 +10,7 @@ use pgleap_proto::{Code, Diagnostic};
 
 use super::blockers::{blocker, first_items};
 
-const MATERIALIZED_VIEWS: &str = "materialized-views";
-/// The values of `--accept` for this module's blockers.
-pub(super) const NAMES: [&str; 6] =
-    [LARGE_OBJECTS, UNLOGGED_TABLES, MATERIALIZED_VIEWS, NEW_DATABASES, CONSUMERS, SUBSCRIPTIONS];
-
+pub(super) const MATERIALIZED_VIEWS: &str = "materialized-views";
 /// The blockers for a switchover from `source` to `target`. `replicates_ddl`: refreshes of materialized views
 /// are replicated.
 pub(super) fn blockers(

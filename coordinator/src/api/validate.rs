@@ -3,16 +3,19 @@
 //! `resync` copies tables again before they are compared.
 
 use pgleap_common::tls::Peer;
+use pgleap_core::check;
 use pgleap_core::format;
 use pgleap_core::state::audit::{Note, VALIDATED};
 use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{CompareRequest, Finished, finished, step_event};
+use pgleap_proto::agent::{DatabaseFacts, NodeQuery, ServerFacts};
 use pgleap_proto::caller::Meant;
 use pgleap_proto::fleet::{ComparedNodes, ResyncRequest, ValidateEvent, ValidateRequest, validate_event};
 use pgleap_proto::node::Node;
 use pgleap_proto::states::LossKind;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CheckIndexes, DatabaseSlot, Validate, output};
+use pgleap_proto::step::{TableDifference, ValidatedOutput};
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -29,6 +32,8 @@ use pgleap_core::state::{Operation, Status as Lifecycle, StepState};
 struct Call {
     at: OnHost<Node>,
     request: CompareRequest,
+    /// What its result has to report besides the agent's findings.
+    uncompared: ValidatedOutput,
 }
 
 impl Api {
@@ -52,6 +57,11 @@ impl Api {
             Validate { standbys: topology.standbys(writer), ..rows(operation, &topology, writer, &request) };
         crate::driver::offer_standbys(&self.raft, &self.agents, "coordinator", &operation.id, &params).await;
         let mut calls = vec![to_subscriber(operation, &topology, What::Rows(params))];
+        if request.tables.is_empty() {
+            let query = NodeQuery { for_switchover: true, ..NodeQuery::default() };
+            let publisher = self.query_primary(&topology, writer, query).await.map_err(precondition)?;
+            calls[0].uncompared = uncompared(operation, &topology, &publisher);
+        }
         if request.indexes {
             calls.push(indexes(operation, &topology, &request));
         }
@@ -180,7 +190,7 @@ impl Api {
     async fn forward(
         &self,
         peer: &Peer,
-        Call { at, request }: Call,
+        Call { at, request, uncompared }: Call,
         out: &mpsc::Sender<Result<ValidateEvent, Status>>,
     ) -> Option<Result<(), Status>> {
         let OnHost { host, agent, what: node } = at;
@@ -208,7 +218,12 @@ impl Api {
                 }
                 Ok(Some(Some(step_event::Kind::Log(line)))) => validate_event::Kind::Log(line),
                 Ok(Some(Some(step_event::Kind::Finished(finished)))) => match result(finished) {
-                    Ok(kind) => {
+                    Ok(mut kind) => {
+                        if let validate_event::Kind::Rows(output) = &mut kind {
+                            output.tables += uncompared.tables;
+                            output.differing.extend(uncompared.differing);
+                            output.notes.extend(uncompared.notes);
+                        }
                         let recorded = self.record_result(peer, &request, &kind).await;
                         return out.send(Ok(event(kind))).await.ok().map(|()| recorded);
                     }
@@ -221,6 +236,31 @@ impl Api {
             out.send(Ok(event(kind))).await.ok()?;
         }
     }
+}
+
+/// The publisher's databases that are not replicated. Each is a difference, unless it was excluded or is about to follow.
+fn uncompared(operation: &Operation, topology: &TrafficTopology, publisher: &ServerFacts) -> ValidatedOutput {
+    let mut output = ValidatedOutput::default();
+    let is_replicated = |name: &str| topology.cluster.databases.iter().any(|one| one.database == name);
+    for DatabaseFacts { name, is_template, .. } in
+        check::replicated(publisher).filter(|one| !is_replicated(&one.name))
+    {
+        let is_known = operation.traffic.databases.in_progress().any(|one| one.database.database == *name);
+        if is_known || !is_template && operation.plan.replicates_ddl() {
+            output
+                .notes
+                .push(format!("database \"{name}\" was not compared, because it is not replicated now"));
+        } else {
+            output.tables += 1;
+            output.differing.push(TableDifference {
+                database: name.clone(),
+                table: "the whole database".to_owned(),
+                rows: 0,
+                examples: vec!["it is not replicated; see \"pgleap database replicate\"".to_owned()],
+            });
+        }
+    }
+    output
 }
 
 fn event(kind: validate_event::Kind) -> ValidateEvent {
@@ -295,7 +335,11 @@ fn comparable(operation: &Operation, from: fn(&Kind) -> bool) -> Result<TrafficT
 /// A call to the subscriber's primary.
 fn to_subscriber(operation: &Operation, topology: &TrafficTopology, what: What) -> Call {
     let request = CompareRequest { operation: operation.id.clone(), what: Some(what), accepted: Vec::new() };
-    Call { at: topology.leader(operation.traffic.writer.other()).clone(), request }
+    Call {
+        at: topology.leader(operation.traffic.writer.other()).clone(),
+        request,
+        uncompared: ValidatedOutput::default(),
+    }
 }
 
 /// The parameters of a comparison of rows.
@@ -354,7 +398,7 @@ fn indexes(operation: &Operation, topology: &TrafficTopology, request: &Validate
         what: Some(What::Indexes(indexes)),
         accepted: Vec::new(),
     };
-    Call { at: topology.new.clone(), request }
+    Call { at: topology.new.clone(), request, uncompared: ValidatedOutput::default() }
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ pub(crate) async fn wait_until_applied(
 /// Whether waiting is useless. `is_recent`: the sample was taken during the wait.
 fn is_lasting(kind: Kind, is_recent: bool) -> bool {
     match kind {
-        Kind::Slow | Kind::Migrating => false,
+        Kind::Slow | Kind::Blocked | Kind::Migrating => false,
         // An older sample may be from the last switchover, before it enabled the subscription.
         Kind::Disabled => is_recent,
         _ => true,

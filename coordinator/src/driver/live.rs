@@ -69,6 +69,8 @@ pub struct TrafficNow {
     pub balancers: BTreeMap<String, Result<RouteReadsReply, String>>,
     /// The latest state of each node, or why its agent did not report it.
     pub nodes: BTreeMap<String, Result<ObserveReply, String>>,
+    /// The nodes whose agent has last reported that the server does not respond.
+    pub hung: std::collections::BTreeSet<String>,
     /// The WAL that the operation's slots retain, by node.
     pub wal: BTreeMap<String, KeptWal>,
     /// Why a failover is not adopted, with the operation's `status_since` at the time. An operation that is ready

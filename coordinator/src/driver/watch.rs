@@ -368,12 +368,15 @@ impl WatchTask {
     async fn observation<'s>(&self, side: Side, at: &'s OnHost<Node>) -> Option<Observation<'s>> {
         let (operation, node) = (self.context.operation.clone(), Some(at.what.clone()));
         let request = ObserveRequest { operation, node, ..ObserveRequest::default() };
+        let mut is_hung = false;
         let ask = async {
             let client =
                 self.context.agents.traffic(&at.host, &at.agent).await.map_err(|error| error.to_string());
             match client?.observe(request).await {
                 Ok(reply) => Ok(reply.into_inner()),
                 Err(status) => {
+                    is_hung =
+                        Diagnostic::from_status(&status).is_some_and(|error| error.is(Code::ServerDown));
                     self.context.handshake().again(&at.host, &at.agent, &status).await;
                     Err(explain_status(&status))
                 }
@@ -383,6 +386,8 @@ impl WatchTask {
         let answer = tokio::time::timeout(RPC_TIMEOUT, ask).await.unwrap_or_else(|_| late());
         self.context.live.traffic(&self.context.operation, |now| {
             now.record_node(&at.what.name, answer.clone(), tokio::time::Instant::now());
+            now.hung.remove(&at.what.name);
+            now.hung.extend(is_hung.then(|| at.what.name.clone()));
         });
         answer.ok().map(|reply| Observation { side, at, reply })
     }

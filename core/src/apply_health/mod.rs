@@ -53,6 +53,8 @@ pub enum Kind {
     Disabled,
     /// The worker applies changes but lags behind.
     Slow,
+    /// The worker lags behind because a client holds a lock.
+    Blocked,
     /// The target rows of changes were missing.
     Conflicts,
     /// A DDL statement did not run.
@@ -120,6 +122,7 @@ impl Kind {
             Kind::Failing => "apply-failing",
             Kind::Disabled => "apply-disabled",
             Kind::Slow => "apply-slow",
+            Kind::Blocked => "apply-blocked",
             Kind::Conflicts => "conflicts",
             Kind::Ddl => "ddl",
             Kind::DdlRunning => "ddl-running",
@@ -147,7 +150,7 @@ impl Kind {
             | Kind::NoIdleSlot
             | Kind::Migrating
             | Kind::MigrationFailed => None,
-            Kind::Slow => Some(LAG),
+            Kind::Slow | Kind::Blocked => Some(LAG),
             Kind::Conflicts => Some(CONFLICTS),
             Kind::Ddl | Kind::DdlRunning => Some(DDL),
         }
@@ -184,9 +187,10 @@ impl Problem {
     pub fn blocker(&self) -> Blocker {
         // The agents refuse a switchover to an incomplete table, whatever is accepted.
         let is_resync = matches!(self.code, Code::TableResyncFailed | Code::ResyncInProgress);
+        let is_futile = is_resync || self.kind == Kind::Blocked;
         Blocker {
             diagnostic: Some(self.diagnostic()),
-            accept: self.kind.accepted_as().filter(|_| !is_resync).into_iter().map(str::to_owned).collect(),
+            accept: self.kind.accepted_as().filter(|_| !is_futile).into_iter().map(str::to_owned).collect(),
             items: self.evidence.clone(),
         }
     }
@@ -305,11 +309,25 @@ fn of_database(follower: Follower<'_>, state: &ApplyState, max_age: Duration) ->
         let hint = failure_hint(follower, state, cause);
         found.push(Problem { certain, ..problem(Kind::Failing, code, message, evidence.collect(), hint) });
     } else if let Some(lag) = state.behind_ms.map(Duration::from_millis).filter(|lag| *lag > max_age) {
-        let message = format!("{name} is still applying earlier changes of the {writer} cluster");
         let evidence = vec![format!("all changes older than {} s have been applied", lag.as_secs())];
-        let hint = "Wait until it has caught up. Changing many rows of a table with REPLICA IDENTITY FULL takes \
-                    a long time to apply, and so do many DDL statements.";
-        found.push(problem(Kind::Slow, Code::SubscriberLagging, message, evidence, hint.to_owned()));
+        let (kind, message, hint) = match state.blocking_pids.as_slice() {
+            [] => (
+                Kind::Slow,
+                format!("{name} is still applying earlier changes of the {writer} cluster"),
+                "Wait until it has caught up. Changing many rows of a table with REPLICA IDENTITY FULL takes a long \
+                 time to apply, and so do many DDL statements."
+                    .to_owned(),
+            ),
+            pids => {
+                let pids = Vec::from_iter(pids.iter().map(i32::to_string)).join(", ");
+                (
+                    Kind::Blocked,
+                    format!("{name} cannot apply the changes of the {writer} cluster while process {pids} holds a lock"),
+                    format!("End that transaction, or run on {name}: SELECT pg_terminate_backend(pid) FROM unnest(ARRAY[{pids}]) AS pid;"),
+                )
+            }
+        };
+        found.push(problem(kind, Code::SubscriberLagging, message, evidence, hint));
     }
     for conflict in &state.conflicts {
         let table = conflict.tables.first().cloned().unwrap_or_default();

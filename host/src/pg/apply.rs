@@ -30,7 +30,12 @@ const RECOVERED_AFTER_US: i64 = 60_000_000;
 const SUBSCRIPTIONS: &str = "SELECT s.oid, d.datname::text AS database, s.subenabled AS enabled, \
     coalesce(s.subslotname::text, '') AS slot, o.remote_lsn::text AS remote, \
     EXISTS (SELECT 1 FROM pg_stat_subscription w WHERE w.subid = s.oid AND w.relid IS NULL \
-      AND w.pid IS NOT NULL) AS running \
+      AND w.pid IS NOT NULL) AS running, \
+    ARRAY(SELECT DISTINCT blocker.pid FROM pg_stat_subscription w JOIN pg_stat_activity worker USING (pid), \
+        unnest(CASE worker.wait_event_type WHEN 'Lock' THEN pg_blocking_pids(worker.pid) END) AS holder(pid) \
+        JOIN pg_stat_activity blocker USING (pid) \
+      WHERE worker.datid = s.subdbid AND strpos(w.subname, s.subname) = 1 AND blocker.client_port IS NOT NULL \
+        AND blocker.application_name !~ '^pgleap(_|$)' ORDER BY 1) AS blockers \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     LEFT JOIN pg_replication_origin_status o ON o.external_id = 'pg_' || s.oid \
     WHERE s.subname::text = $1 AND (s.subenabled OR s.subslotname IS NOT NULL) ORDER BY 2";
@@ -196,6 +201,7 @@ impl ApplyWatch {
                 sqlstate: subscription.error.as_ref().map(|entry| entry.sqlstate.clone()).unwrap_or_default(),
                 log: log.place.clone(),
                 behind_ms: None,
+                blocking_pids: row.get("blockers"),
                 conflicts: subscription.conflicts(),
             });
         }

@@ -123,7 +123,7 @@ async fn demo() -> Result<bool> {
     show(&scenario, &["check", &name], Some(" ok, ")).await?;
 
     say("\n2. Build the new cluster, while clients keep writing to the old one.")?;
-    show(&scenario, &["start", &name, "--accept-warnings"], None).await?;
+    show(&scenario, &["start", &name], None).await?;
     let killed = follow_with_takeover(&mut scenario).await?;
     show(&scenario, &["watch", &name, "--until-idle"], Some("ready for switchover")).await?;
     let status = scenario.fleet.status(&name).await?.context("no operation in `pgleap status`")?;

@@ -197,7 +197,7 @@ Nodes n1 and n2 will run PostgreSQL {new}. Keep this terminal visible, and run t
   . {env}
 
   pgleap check ledger                     verify the prerequisites; changes nothing
-  pgleap start ledger --accept-warnings   build a PostgreSQL {new} cluster with all data and replicate to it
+  pgleap start ledger                     build a PostgreSQL {new} cluster with all data and replicate to it
   pgleap watch ledger --until-idle        follow the steps until it is ready for switchover (about a minute)
   pgleap status ledger                    show the state, the replication lag and the next command
   pgleap web                              print a link to the web interface

@@ -186,6 +186,17 @@ impl Server {
         Ok(kill(Pid::from_raw(postmaster(&self.data_dir).context("no postmaster")?), signal)?)
     }
 
+    /// Sends a signal to the postmaster, and then to its children.
+    pub fn signal_all(&self, signal: Signal) -> Result<()> {
+        self.signal(signal)?;
+        let pid = postmaster(&self.data_dir).context("no postmaster")?;
+        for child in std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?.split_whitespace() {
+            // It may have exited meanwhile.
+            let _ = kill(Pid::from_raw(child.parse()?), signal);
+        }
+        Ok(())
+    }
+
     /// Sends SIGKILL to the postmaster, which looks like a machine failure. Its children exit soon after it.
     pub async fn kill(&self) -> Result<()> {
         let Some(pid) = postmaster(&self.data_dir) else { return Ok(()) };

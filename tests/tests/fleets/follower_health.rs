@@ -142,16 +142,17 @@ async fn added_column(scenario: &Scenario) -> Result<Window> {
     Ok(window)
 }
 
-/// A small change that is slow to apply. The switchover is requested at once, before the lag shows in the status.
+/// A change that waits for a lock. The switchover is requested at once, before the lag shows in the status.
 async fn purge(scenario: &Scenario) -> Result<Window> {
     let new = scenario.leader(Side::New);
-    // The lock blocks the apply worker, however fast the machine is.
     let holding = new.connect(DATABASE).await?;
     holding.batch_execute("SET default_transaction_read_only = off").await?;
     holding.batch_execute("BEGIN; LOCK TABLE shop.visit IN SHARE MODE").await?;
     scenario.leader(Side::Old).execute(DATABASE, "DELETE FROM shop.visit").await?;
     let (window, ran) = refused(scenario, Side::Old).await?;
-    ensure!(ran.stderr.contains("--accept lag"), "{}", ran.text());
+    let pid: i32 = holding.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
+    let names_the_holder = ran.stderr.contains(&format!("process {pid} holds a lock"));
+    ensure!(names_the_holder && !ran.stderr.contains("--accept lag"), "{}", ran.text());
     holding.batch_execute("COMMIT").await?;
     eventually("the purge on the new cluster", Duration::from_secs(300), || async {
         let left = new.value(DATABASE, "SELECT count(*) FROM shop.visit").await?;

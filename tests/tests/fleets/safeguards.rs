@@ -3,7 +3,9 @@
 //! Verifies that:
 //! - `start` refuses harmful settings even with `--accept-warnings`, and prints the warnings that it accepts;
 //! - a trigger that is `ENABLE ALWAYS` or `ENABLE REPLICA` before the start never fires for a replicated row;
-//! - writes move neither onto a full disk nor to a server that accepts no connections, or the exit code says so.
+//! - writes move neither onto a full disk nor to a server that accepts no connections, or the exit code says so;
+//! - a backup role's dumps and a view on an extension's view survive the start;
+//! - `validate` and `finish` do not pass over what differs, and `status` names a server that hangs.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -173,6 +175,77 @@ async fn target_that_accepts_no_connection_is_no_success() -> Result<()> {
     let says_all = ["writes have moved", "not accept a new connection", "pgleap reverse"];
     ensure!(moved.code == 7 && says_all.iter().all(|part| moved.stderr.contains(part)), "{}", moved.text());
     ensure!(scenario.writer(LIMIT).await? == Side::New, "the writes have not moved");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+const BEFORE_THE_START: &str = "
+CREATE EXTENSION pg_stat_statements;
+CREATE VIEW public.slowest AS SELECT query, mean_exec_time FROM pg_stat_statements;
+CREATE TABLE public.price (id int PRIMARY KEY, cents int); INSERT INTO public.price VALUES (1, 100);
+CREATE ROLE backup; CREATE ROLE nightly IN ROLE backup; CREATE ROLE stranger;
+GRANT SELECT ON public.price TO backup";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_worked_keeps_working_and_differences_need_consent() -> Result<()> {
+    let mut scenario = Scenario::begin(switching::options(&[])).await?;
+    let (old, new) = (scenario.leader(Side::Old).clone(), scenario.leader(Side::New).clone());
+    old.execute("postgres", BEFORE_THE_START).await?;
+    scenario.prepare_for_switchover().await?;
+    let (fleet, name) = (&scenario.fleet, scenario.fleet.name.as_str());
+    let version = "SELECT extversion FROM pg_extension WHERE extname = 'pg_stat_statements'";
+    ensure!(new.until("postgres", version).await? == old.until("postgres", version).await?, "it was updated");
+
+    let dump = |role: &str| {
+        let mut command = fleet.base.command(old.bin_dir.join("pg_dump"));
+        let target =
+            format!("host={} port={} user=postgres dbname=postgres", old.socket_dir.display(), old.port);
+        command.args(["--role", role, "--dbname", &target]).output()
+    };
+    let dumped = dump("nightly")?;
+    ensure!(dumped.status.success(), "{}", String::from_utf8_lossy(&dumped.stderr));
+    let readable = "SELECT count(*) FROM pg_class WHERE relnamespace::regnamespace::text ~ '^pgleap_' AND relkind = 'r' \
+        AND has_table_privilege('stranger', oid, 'SELECT')";
+    ensure!(old.until("postgres", readable).await? == "0", "any role can read pgleap's tables");
+    old.execute("postgres", "DROP ROLE nightly").await?;
+
+    old.execute("postgres", "CREATE DATABASE blueprint IS_TEMPLATE true").await?;
+    old.execute("blueprint", "CREATE TABLE t AS SELECT 1 AS n").await?;
+    let validated = fleet.pgleap(&["validate", name]).await?;
+    ensure!(validated.code == 7 && validated.stdout.contains("DIFFERENT  blueprint"), "{}", validated.text());
+    old.execute("postgres", "ALTER DATABASE blueprint IS_TEMPLATE false").await?;
+    old.execute("postgres", "DROP DATABASE blueprint").await?;
+
+    scenario.switch().await?;
+    switching::repair(&old, "postgres", "UPDATE public.price SET cents = 99").await?;
+    ensure!(fleet.pgleap(&["validate", name]).await?.code == 7, "the difference was not found");
+    let refused = fleet.pgleap(&["finish", name, "--yes"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("loss:differing-rows"), "{}", refused.text());
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_subscriber_is_named_and_blocks_the_rollback() -> Result<()> {
+    let mut scenario = Scenario::ready(&[]).await?;
+    scenario.switch().await?;
+    let (fleet, old) = (&scenario.fleet, scenario.leader(Side::Old));
+    old.signal_all(Signal::SIGSTOP)?;
+    let status = eventually("the status to name the server", SWITCHOVER_TIMEOUT, || async {
+        let status = fleet.status(&fleet.name).await?.context("no status")?;
+        let is_named = status
+            .problems
+            .iter()
+            .any(|one| one.message.starts_with("PostgreSQL on node o1 does not respond"));
+        Ok(is_named.then_some(status))
+    })
+    .await;
+    let refused = scenario.try_switch(Side::New).await;
+    old.signal_all(Signal::SIGCONT)?;
+    let (status, refused) = (format!("{:#?}", status?), refused?);
+    ensure!(status.contains("writes are not affected, but no rollback is possible"), "{status}");
+    let text = refused.text();
+    ensure!(refused.code == 1 && text.contains("could not inspect o1") && !text.contains("ddl"), "{text}");
     scenario.fleet.passed();
     Ok(())
 }

@@ -5,19 +5,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use pgleap_host::pg::apply::ApplyWatch;
 use pgleap_host::task::Task;
-use pgleap_postgres::sql::{self, Session};
+use pgleap_postgres::sql;
 use pgleap_proto::traffic::ApplyState;
 use pgleap_system::clock::now_us;
-use pgleap_system::error::{Result, StepError, WithContext};
+use pgleap_system::error::{Result, StepError};
 
 use crate::monitor::node::MonitoredNode;
-
-const BLOCKERS: &str = "SELECT worker.datname::text, blocker.pid
-    FROM pg_stat_subscription JOIN pg_stat_activity worker USING (pid)
-      JOIN pg_stat_activity blocker ON blocker.pid = ANY (pg_blocking_pids(worker.pid))
-    WHERE strpos(subname, $1) = 1 AND worker.wait_event_type = 'Lock'
-      AND blocker.backend_type = 'client backend' AND blocker.application_name !~ '^pgleap(_|$)'
-    ORDER BY 1, 2 LIMIT 1";
 
 pub(super) struct Stalls {
     monitored: Arc<MonitoredNode>,
@@ -36,7 +29,7 @@ impl Task for Stalls {
         let MonitoredNode { node, cluster, .. } = &*self.monitored;
         let session = sql::connect_any(node).await?;
         let states = self.workers.observe_node(&session, &cluster.tag, node, now_us()).await?;
-        check_locks(&self.monitored, &session).await?;
+        states.iter().try_for_each(|state| check_locks(state, &node.name))?;
         states.iter().try_for_each(|state| check_worker(state, &node.name))
     }
 }
@@ -57,14 +50,10 @@ fn check_worker(state: &ApplyState, node: &str) -> Result<()> {
         .with_hint(hint))
 }
 
-async fn check_locks(monitored: &MonitoredNode, session: &Session) -> Result<()> {
-    let row = session.query_opt(BLOCKERS, &[&monitored.cluster.tag]).await;
-    let Some(row) = row.with_context(|| "could not check the apply workers' locks")? else { return Ok(()) };
-    let database: &str = row.get(0);
-    let pid: i32 = row.get(1);
+fn check_locks(state: &ApplyState, node: &str) -> Result<()> {
+    let (database, Some(pid)) = (&state.database, state.blocking_pids.first()) else { return Ok(()) };
     let message = format!("replication of database \"{database}\" is waiting for a lock of process {pid}");
-    Err(StepError::unspecified(message)
-        .with_hint(format!("End its transaction on node {}.", monitored.node.name)))
+    Err(StepError::unspecified(message).with_hint(format!("End its transaction on node {node}.")))
 }
 
 #[cfg(test)]

@@ -89,6 +89,9 @@ impl Replication {
     }
 }
 
+/// How long a measurement may take before the rates count as unknown.
+const MAX_RATES_AGE: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Starts the tasks. `rates` is empty while they are unknown, and on the publisher.
 pub fn start(scope: &Scope, replication: Replication, rates: watch::Sender<Vec<ApplyRate>>) {
     let replication = Arc::new(replication);
@@ -124,7 +127,17 @@ struct Measurement {
 #[async_trait]
 impl Task for Measurement {
     async fn round(&mut self) -> Result<()> {
-        let rates = self.measure().await;
+        // While a server hangs, the previous rates must not pass for current ones.
+        let previous = self.rates.clone();
+        let expiry = async {
+            tokio::time::sleep(MAX_RATES_AGE).await;
+            previous.send_replace(Vec::new());
+            std::future::pending().await
+        };
+        let rates = tokio::select! {
+            rates = self.measure() => rates,
+            never = expiry => never,
+        };
         self.rates.send_replace(rates.clone().unwrap_or_default());
         rates.map(drop)
     }

@@ -308,6 +308,8 @@ fn cannot_take_over(found: &[Problem]) -> Failure {
     Failure {
         reason: Box::new(reason),
         evidence: refusal(found).lines().skip(1).map(|line| line.trim().to_owned()).collect(),
-        again: found.iter().all(|problem| problem.kind == Kind::Slow || !problem.certain),
+        again: found
+            .iter()
+            .all(|problem| matches!(problem.kind, Kind::Slow | Kind::Blocked) || !problem.certain),
     }
 }
