@@ -1,6 +1,28 @@
 ---
 # Safe while operations are running. Daemons of different releases do not work together, and follow no failover, so
 # all packages are installed first. If a host fails, run the playbook again to continue.
+- name: Find the daemons that the playbook prepare has installed
+  hosts: "{{ prepare_members | default('all') }}"
+  become: true
+  any_errors_fatal: true
+  gather_facts: false
+  tasks:
+    - name: Look for the groups of a fleet
+      ansible.builtin.set_fact:
+        upgrade_lacks_groups: "{{ 'pgleap_agents' not in groups and 'pgleap_coordinators' not in groups }}"
+
+    - name: Use the members instead of a fleet's inventory
+      when: upgrade_lacks_groups | bool
+      block:
+        - name: Gather the facts
+          ansible.builtin.setup:
+            gather_subset: [min]
+
+        - name: Assign a member
+          ansible.builtin.include_role:
+            name: pgleap.pgleap.prepare
+            tasks_from: inventory.yml
+
 - name: Check that the update can begin
   hosts: pgleap_coordinators:pgleap_agents
   gather_facts: false

@@ -8,12 +8,14 @@
 //! - the release's command line works throughout;
 //! - a second run changes nothing;
 //! - a switchover that begins after its last check does not wait for the hosts of other clusters;
+//! - it updates the hosts of the playbook `prepare`, which have no inventory;
 //! - the pooler follows a failover from a primary whose host is lost in the middle of the update.
 
 use anyhow::{Context, Result, bail, ensure};
 use pgleap_tests::harness::fleet_file::PoolerEntry;
 use pgleap_tests::harness::postgres::APP;
 use pgleap_tests::harness::{connect, eventually, skip};
+use pgleap_tests::hosts::reference::{Reference, Stack};
 use pgleap_tests::hosts::{AgentVars, Hosts, Inventory, Operator, Recap, STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger, Record, Target};
 use tokio_postgres::Config;
@@ -120,6 +122,32 @@ async fn pooler_follows_a_failover_in_the_middle_of_the_update() -> Result<()> {
     hosts.machine("h3").ssh("runuser -u postgres -- psql -Xc 'SELECT pg_promote()'")?;
     commit_more(&load).await?;
     verify(hosts, "h3", &load.stop().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn playbook_updates_what_prepare_has_installed() -> Result<()> {
+    if let Some(why) = impossible()? {
+        skip(&format!("cannot create containers: {why}"));
+        return Ok(());
+    }
+    let fleet = &Reference::boot(Stack::Current, &[]).await?;
+    let play = "ansible-playbook -i db1,db2,db3 pgleap.pgleap";
+    let refusal =
+        fleet.run(&format!("{play}.upgrade")).await.err().context("it has updated nothing, and succeeded")?;
+    ensure!(refusal.to_string().contains("has not installed pgleap"), "{refusal}");
+    fleet.run(&format!("{play}.prepare -e prepare_to=18 -e prepare_backup=false")).await?;
+
+    let (load, packages) = (fleet.load(10.0).await?, fleet.hosts.binaries.target_dir().join("packages"));
+    fleet.run(&format!("{play}.upgrade -e prepare_packages={}", packages.display())).await?;
+    let current = "dpkg-query -W -f '${Version} ' pgleap pgleap-agent; \
+        for unit in pgleap-agent pgleap-coordinator; do readlink /proc/$(systemctl show -P MainPID $unit)/exe; done";
+    let expected = format!("{0}-2 {0}-2 /usr/bin/pgleap-agent\n/usr/bin/pgleap", env!("CARGO_PKG_VERSION"));
+    for found in on_every_host(&fleet.hosts, current)? {
+        ensure!(found == expected, "{found}");
+    }
+    let record = load.stop().await?;
+    record.none_failed()?;
+    ledger::verify(&record, |_| fleet.config(false)).await?.require("the old cluster")
 }
 
 /// None: the test cannot run here.

@@ -46,6 +46,7 @@
       become: false
       run_once: true
       changed_when: false
+      check_mode: false
       register: prepare_status
 
     - name: Note whether an operation is in progress
