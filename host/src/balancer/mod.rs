@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 use self::fallback::Fallback;
 pub use self::fallback::Fitness;
 use self::haproxy::{Runtime, ServerStatus};
-use self::weights::{Guard, Server, ceiling, weights, whole};
+use self::weights::{Guard, Server, ceiling, floor, weights, whole};
 use crate::state::records::{self, KeptBalancer};
 use crate::task::{Scope, Task, table};
 use pgleap_system::error::{Code, Result, StepError};
@@ -120,19 +120,19 @@ async fn tick(record: &KeptBalancer, guard: &mut Guard, in_turn: bool) -> Result
         Some(writer) => fall_back(balancer, &mut listed, writer, &guard.fallback).await?,
         None => Vec::new(),
     };
-    // A server of the write owner that is about to go down no longer counts, so the weights change in time.
-    let is_up = |one: &Listed| {
-        if Some(one.side) == writer {
-            one.status.is_healthy() || marked.contains(&one.status.name)
-        } else {
-            one.status.up
-        }
-    };
+    // A server that is about to go down no longer counts, so the weights change in time. The subscriber's still does
+    // if the write owner has none to take its reads.
+    let serves = |one: &Listed| one.status.is_healthy() || marked.contains(&one.status.name);
+    let writer_serves = listed.iter().any(|one| Some(one.side) == writer && serves(one));
+    let is_up =
+        |one: &Listed| if writer_serves || Some(one.side) == writer { serves(one) } else { one.status.up };
     let servers: Vec<Server> = listed.iter().map(|one| Server { side: one.side, up: is_up(one) }).collect();
-    let (mut percent, mut reason) = guard.evaluate(&servers, record.percent, in_turn);
-    if writer == Some(Side::Old) {
-        (percent, reason) = ceiling(&servers, record.percent, percent, reason);
-    }
+    let (percent, reason) = guard.evaluate(&servers, record.percent, in_turn);
+    let (mut percent, mut reason) = match writer {
+        Some(Side::Old) => ceiling(&servers, record.percent, percent, reason),
+        Some(Side::New) => floor(&servers, record.percent, percent, reason),
+        None => (percent, reason),
+    };
     let runtime = Runtime(&balancer.socket);
     if guard.all_or_nothing.is_some() && guard.all_or_nothing != runtime.pid().await? {
         guard.all_or_nothing = None;

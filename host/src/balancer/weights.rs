@@ -1,8 +1,8 @@
 //! Computes the weights that give the new cluster its share of reads.
 //!
 //! If all servers of a cluster are down, that cluster gets no reads, whatever share was requested. It gets
-//! its share again after it has been up for a while. While the old cluster accepts writes, the new one never
-//! gets more than the requested share.
+//! its share again after it has been up for a while, or at once if it accepts writes. While the old cluster accepts
+//! writes, the new one never gets more than the requested share.
 
 use pgleap_proto::side::Side;
 
@@ -89,6 +89,16 @@ pub fn ceiling(servers: &[Server], requested: u32, percent: u32, reason: String)
                    more than the requested percentage";
         (0, if servers.iter().any(|server| server.up) { why.to_owned() } else { reason })
     } else if percent > requested {
+        (requested, String::new())
+    } else {
+        (percent, reason)
+    }
+}
+
+/// Gives the new cluster its requested percentage as soon as it has a server again. Otherwise all reads would depend
+/// on the subscriber, whose servers go down whenever it lags.
+pub fn floor(servers: &[Server], requested: u32, percent: u32, reason: String) -> (u32, String) {
+    if percent < requested && servers.iter().any(|server| server.side == Side::New && server.up) {
         (requested, String::new())
     } else {
         (percent, reason)
@@ -205,6 +215,16 @@ mod tests {
             let servers = servers(&[old_up], &[true]);
             let (percent, reason) = guard.evaluate(&servers, requested, true);
             assert_eq!(ceiling(&servers, requested, percent, reason).0, expected);
+        }
+    }
+
+    #[test]
+    fn the_new_cluster_gets_its_share_back_at_once_if_it_accepts_writes() {
+        let mut guard = Guard::default();
+        for (new_up, expected) in [(false, 0), (true, 50)] {
+            let servers = servers(&[true], &[new_up]);
+            let (percent, reason) = guard.evaluate(&servers, 50, true);
+            assert_eq!((percent, floor(&servers, 50, percent, reason).0), (0, expected));
         }
     }
 
