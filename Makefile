@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed snapshots same-hosts versions releases harness
+GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed snapshots same-hosts versions releases packages harness
 
 help:
 	@echo 'make setup             install what most tests need (Debian 12, as root or with sudo)'
@@ -93,8 +93,11 @@ setup-vip-manager: setup-servers
 setup-hosts: setup build-tests build-aws
 	tests/setup/hosts.sh
 
-setup-releases: build-tests build-aws
-	tests/setup/released.sh
+setup-releases:
+	tests/setup/released.sh programs
+
+setup-packages: setup-hosts
+	tests/setup/released.sh packages
 	PROFILE=dev packaging/build.sh deb 2
 
 # With all default members selected, every target enables the same features, and so reuses what the others have built.
@@ -162,7 +165,7 @@ $(GROUPS:%=test-%): test-%: build-tests
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
 test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
-test-ci: setup-browser setup-hosts test-aws
+test-ci: setup-browser test-aws
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager
@@ -171,7 +174,8 @@ test-snapshots: setup-snapshots
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
-test-releases: setup-hosts setup-releases
+test-releases: setup-releases
+test-packages: setup-packages
 
 test-rotating:
 	tests/slices.sh rotating
@@ -241,4 +245,4 @@ clean:
 .PHONY: help build build-aws build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-aws test-rotating test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-managed setup-snapshots setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
-.PHONY: setup-pglogical setup-releases simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
+.PHONY: setup-pglogical setup-releases setup-packages simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Builds the binaries of the releases in tests/releases from this repository's history, caches them, and links them as
-# target/released/COMMIT. It also puts the packages of the last release into target/packages.
+# Builds releases of tests/releases from this repository's history, and caches them.
+#
+#   released.sh programs    the binaries of each release, linked as target/released/COMMIT
+#   released.sh packages    the packages of the last release, in target/packages
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
@@ -43,6 +45,7 @@ package() {
 }
 
 commits=$(awk '/^[0-9a-f]/ { print $1 }' ../releases)
+[ "$1" = programs ] || commits=$(tail -n 1 <<<"$commits")
 for commit in $commits; do
     if [ ! -x "$cache/$commit/pgleap-agent" ] && ! git -C "$top" cat-file -e "$commit^{commit}" 2>/dev/null; then
         say "release $commit is not in the history of this clone, so its test will be skipped; run: git fetch --unshallow"
@@ -56,7 +59,7 @@ for commit in $commits; do
     ln -sfn "$cache/$commit" "$target/released/$commit"
 done
 
-if [ -d "$cache/$commit" ]; then
+if [ "$1" = packages ] && [ -d "$cache/$commit" ]; then
     exec 9>"$cache/.lock-$commit"
     flock 9
     [ -d "$cache/$commit/packages" ] || package "$commit"

@@ -109,7 +109,7 @@ impl Inventory {
         let packages = hosts.binaries.target_dir().join("packages");
         let package = |name: &str| {
             let file = packages.join(format!("{name}_{version}_amd64.deb"));
-            ensure!(file.is_file(), "{} is missing: run `make setup-hosts setup-releases`", file.display());
+            ensure!(file.is_file(), "{} is missing: run `make setup-packages`", file.display());
             Ok(file.display().to_string())
         };
         let mut command = Command::new(self.programs.join("ansible-playbook"));

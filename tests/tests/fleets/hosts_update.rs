@@ -158,7 +158,7 @@ async fn boot(names: &[&str]) -> Result<Option<Hosts>> {
     }
     let hosts = Hosts::boot(names).await?;
     if hosts.binaries.setting("PGLEAP_RELEASED_PACKAGES").is_none() {
-        skip("the packages of the newest release are not built; run `make setup-releases`");
+        skip("the packages of the newest release are not built; run `make setup-packages`");
         return Ok(None);
     }
     Ok(Some(hosts))
