@@ -158,6 +158,29 @@ fn replayed_code_runs_as_its_role_alone() {
     });
 }
 
+/// The owner of a database may analyze each of its tables, and so the sandbox that a superuser's statement has left.
+#[test]
+fn sandbox_of_another_role_runs_nothing_for_a_row() {
+    scenario("ddl_privileges::sandbox_of_another_role_runs_nothing_for_a_row", async || {
+        let pair = Pair::new(15, 18).await;
+        let owner = "ALTER DATABASE app OWNER TO client";
+        pair.old.sql("app", owner);
+        run_locally(&pair, Side::New, owner);
+        let script = "SET SESSION AUTHORIZATION client;
+            CREATE FUNCTION analyzes() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+              IF current_setting('session_replication_role') = 'origin' THEN RETURN true; END IF;
+              PERFORM set_config('pgleap.statement', 'CREATE ROLE escaped', true);
+              ANALYZE pg_temp.pgleap_sandbox;
+              RETURN true; END $$;
+            CREATE TABLE m (id int PRIMARY KEY CHECK (analyzes()));
+            RESET SESSION AUTHORIZATION;
+            BEGIN; CREATE TABLE of_a_superuser (id int PRIMARY KEY); SET LOCAL ROLE client; INSERT INTO m VALUES (1); COMMIT;";
+        run_strictly(&pair.old, "the row", script);
+        arrived(&pair, Side::Old, "the row");
+        assert_eq!(pair.new.sql("app", "SELECT id, to_regrole('escaped') FROM m").trim(), "1|");
+    });
+}
+
 /// A replay can leave such a function behind, or fail to drop it.
 #[test]
 fn function_of_the_subscriber_alone_keeps_its_owner() {

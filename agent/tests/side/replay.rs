@@ -238,3 +238,41 @@ fn lent_search_path_survives_unrelated_names_and_statements() {
         assert_eq!(pair.new.sql("app", "TABLE lent.m"), "a\n");
     });
 }
+
+#[test]
+fn serializable_transactions_with_unrelated_ddl_do_not_conflict() {
+    scenario("replay::serializable_transactions_with_unrelated_ddl_do_not_conflict", async || {
+        let pair = Pair::new(15, 18).await;
+        identities(&pair);
+        for (writer, side) in [(Side::Old, "old"), (Side::New, "new")] {
+            let server = pair.server(writer);
+            server.sql("app", &format!("CREATE SCHEMA {side} AUTHORIZATION client"));
+            let mut clients = Vec::new();
+            for name in ["a", "b"] {
+                clients.push((
+                    format!("{side}.{name}"),
+                    crate::client::connect(&server.node, "app").await.unwrap(),
+                ));
+            }
+            for statements in [
+                "BEGIN ISOLATION LEVEL SERIALIZABLE",
+                "CREATE TABLE @ (id int PRIMARY KEY, n int)",
+                "CREATE TABLE @_gone (); ALTER TABLE @ ADD b text; ALTER TABLE @ ADD c text; DROP TABLE @_gone",
+                "INSERT INTO @ VALUES (1, 1); ALTER TABLE @ ALTER n TYPE bigint; GRANT SELECT ON @ TO other",
+                "COMMIT",
+                // The isolation level changes within a string.
+                "BEGIN; ALTER TABLE @ ADD d int; COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE; ALTER TABLE @ ADD e int; \
+                 COMMIT; ALTER TABLE @ ADD f int",
+                "BEGIN ISOLATION LEVEL SERIALIZABLE; ALTER TABLE @ ADD g int; COMMIT; ALTER TABLE @ ADD h int; \
+                 ALTER TABLE @ ADD i int",
+            ] {
+                for (table, client) in &clients {
+                    client.batch_execute(&statements.replace('@', table)).await.expect(statements);
+                }
+            }
+            arrived(&pair, writer, side);
+            check_same(&pair, writer, side);
+            pair.switch(writer).await;
+        }
+    });
+}

@@ -401,3 +401,18 @@ ALTER TABLE m ALTER v TYPE bigint USING pg_temp.doubled(v), ALTER w TYPE text;
 SET app.tenant = 7;
 ALTER TABLE m ADD tenant int DEFAULT current_setting('app.tenant')::int;
 ALTER TABLE m ALTER w TYPE int USING current_setting('app.tenant')::int;
+
+-- case: type_json_in_identities
+CREATE TYPE mood AS ENUM ('calm');
+CREATE CAST (mood AS json) WITH INOUT;
+CREATE FUNCTION first(json, json[]) RETURNS json LANGUAGE sql AS 'SELECT $1';
+COMMENT ON FUNCTION first IS 'its identity is printed with or without pg_catalog';
+CREATE FUNCTION dropped(json) RETURNS json LANGUAGE sql AS 'SELECT $1';
+DROP FUNCTION dropped;
+
+-- case: settings_from_current
+SET work_mem = '77MB';
+SET app.tenant = 'north';
+CREATE FUNCTION sorts() RETURNS int LANGUAGE sql SET work_mem FROM CURRENT SET "app".tenant FROM CURRENT AS 'SELECT 1';
+SET enable_sort = off;
+ALTER FUNCTION sorts SET enable_sort FROM CURRENT;

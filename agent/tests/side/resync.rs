@@ -312,11 +312,13 @@ fn refusals_name_their_cause_and_lose_nothing() {
 
         let refused = async |reason: &str| {
             let error = resync(&pair, Side::New, &["m"]).await.unwrap_err();
-            assert!(error.is(Code::ResyncFailed) && error.evidence.concat().contains(reason), "{error:?}");
+            assert!(error.is(Code::ResyncFailed) && format!("{error:?}").contains(reason), "{error:?}");
             assert_eq!(pair.new.sql("app", "SELECT id FROM m").trim(), "1");
         };
         pair.old.sql("app", "ALTER TABLE m ENABLE ROW LEVEL SECURITY");
         refused("ALTER ROLE follower BYPASSRLS").await;
+        let tasks = format!("SELECT count(*) FROM {TAG}.ddl WHERE tag = 'RESYNC'");
+        assert_eq!(pair.new.sql("app", &tasks).trim(), "0", "the table is no longer replicated");
         pair.old.sql("app", "ALTER TABLE m DISABLE ROW LEVEL SECURITY");
         run_locally(&pair, Side::New, "ALTER TABLE m ADD a int; CREATE MATERIALIZED VIEW own AS TABLE m");
         refused("materialized view public.own depends on table public.m").await;

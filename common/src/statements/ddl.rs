@@ -7,6 +7,8 @@ mod access;
 pub mod migrate;
 pub mod outcome;
 
+use std::collections::HashMap;
+
 use pgleap_proto::Code;
 
 pub use self::access::Access;
@@ -15,7 +17,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 22;
+pub const VERSION: i32 = 23;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -166,34 +168,49 @@ pub fn functions(schema: &str, names: &[&str]) -> String {
 }
 
 /// Fills in the placeholders of a script.
-fn fill(mut script: String, schema: &str, subscriptions: [&str; 2]) -> String {
-    for (key, name) in event_triggers(schema) {
-        script = script.replace(&format!("{{{key}}}"), &ident(&name));
-    }
+fn fill(script: &str, schema: &str, subscriptions: [&str; 2]) -> String {
     let setting = |name| format!("'{name}', pg_catalog.current_setting('{name}', true)");
-    script
-        .replace("{list_tables}", include_str!("ddl/list.sql").trim_end())
-        .replace("{mute_event_triggers}", &super::event_triggers::mute_if(IS_INSTALLED))
-        .replace("{settings}", SETTINGS)
-        .replace("{portable}", PORTABLE)
-        .replace(
-            "{replayed_settings}",
-            &REPLAYED_SETTINGS.split_whitespace().map(setting).collect::<Vec<_>>().join(", "),
-        )
-        .replace("{start_tags}", START_TAGS)
-        .replace("{name}", r"{identifier}(?:\s*\.\s*{identifier})*")
-        .replace("{identifier}", IDENTIFIER)
-        .replace("{unusable}", identity::UNUSABLE)
-        .replace("{later}", &crate::failpoint::threshold("large-table", MAX_INLINE_BYTES).to_string())
-        .replace("{placeholder_role}", &list(&[PLACEHOLDER_ROLE]))
-        .replace("{loading_lsn}", &list(&[LOADING_LSN]))
-        .replace("{version}", &VERSION.to_string())
-        .replace("{waiting}", &format!("[{}]", Code::SubscriberLagging))
-        .replace("{lost}", &list(&[outcome::LOST]))
-        .replace("{schema_name}", &list(&[schema]))
-        .replace("{copy}", &ident(&copy_schema(schema)))
-        .replace("{schema}", &ident(schema))
-        .replace("{subscriptions}", &list(&subscriptions))
+    let replayed_settings = REPLAYED_SETTINGS.split_whitespace().map(setting).collect::<Vec<_>>().join(", ");
+    let mut values = HashMap::from([
+        ("list_tables", include_str!("ddl/list.sql").trim_end().to_owned()),
+        ("mute_event_triggers", super::event_triggers::mute_if(IS_INSTALLED)),
+        ("settings", SETTINGS.to_owned()),
+        ("portable", PORTABLE.to_owned()),
+        ("replayed_settings", replayed_settings),
+        ("start_tags", START_TAGS.to_owned()),
+        ("name", format!(r"{IDENTIFIER}(?:\s*\.\s*{IDENTIFIER})*")),
+        ("identifier", IDENTIFIER.to_owned()),
+        ("unusable", identity::UNUSABLE.to_owned()),
+        ("later", crate::failpoint::threshold("large-table", MAX_INLINE_BYTES).to_string()),
+        ("placeholder_role", list(&[PLACEHOLDER_ROLE])),
+        ("loading_lsn", list(&[LOADING_LSN])),
+        ("version", VERSION.to_string()),
+        ("waiting", format!("[{}]", Code::SubscriberLagging)),
+        ("lost", list(&[outcome::LOST])),
+        ("schema_name", list(&[schema])),
+        ("copy", ident(&copy_schema(schema))),
+        ("schema", ident(schema)),
+        ("subscriptions", list(&subscriptions)),
+    ]);
+    values.extend(event_triggers(schema).map(|(key, name)| (key, ident(&name))));
+    let mut filled = String::with_capacity(script.len());
+    push_filled(&mut filled, script, &values);
+    filled
+}
+
+/// A value may contain placeholders too. Other braces stay as they are.
+fn push_filled(filled: &mut String, script: &str, values: &HashMap<&str, String>) {
+    let mut parts = script.split('{');
+    filled.extend(parts.next());
+    for part in parts {
+        match part.split_once('}').and_then(|(key, rest)| Some((values.get(key)?, rest))) {
+            Some((value, rest)) => {
+                push_filled(filled, value, values);
+                filled.push_str(rest);
+            }
+            None => filled.extend(["{", part]),
+        }
+    }
 }
 
 /// Creates everything in the marker's schema. `subscriptions` are the names of the operation's subscriptions and
@@ -220,7 +237,7 @@ pub fn create_with(
     auto_resync: bool,
 ) -> String {
     version
-        .sql(&fill(format!("{BASE}{}", scripts(access)), schema, subscriptions))
+        .sql(&fill(&format!("{BASE}{}", scripts(access)), schema, subscriptions))
         .replace("{old_major}", &version.0.to_string())
         .replace("{auto_resync}", &auto_resync.to_string())
         .replace("{policy}", &literal(policy.name()))
@@ -229,7 +246,7 @@ pub fn create_with(
 
 /// Adds `jit = off` to the functions that have the common settings, on a new cluster whose old one lacks that parameter.
 pub fn disable_jit(schema: &str) -> String {
-    fill(include_str!("ddl/disable_jit.sql").to_owned(), schema, [schema; 2])
+    fill(include_str!("ddl/disable_jit.sql"), schema, [schema; 2])
 }
 
 /// Publishes the tables that the publication lacks and replicates changed owners, on the publisher; removes stale state.

@@ -51,6 +51,8 @@ pub struct Resync<'a> {
 #[derive(Deserialize)]
 struct Outline {
     name: (String, String),
+    /// Why the publisher would refuse the copy.
+    obstacle: Option<String>,
 }
 
 impl Resync<'_> {
@@ -87,9 +89,13 @@ impl Resync<'_> {
                 let outlines: Vec<Outline> = serde_json::from_str(&text)
                     .with_context(|| "could not parse the publisher's table list")?;
                 found.extend((!outlines.is_empty()).then_some((tasks, text)));
-                let name =
-                    |Outline { name: (schema, table) }| (tasks.database.clone(), format!("{schema}.{table}"));
-                named.extend(outlines.into_iter().map(name));
+                for Outline { name: (schema, table), obstacle } in outlines {
+                    if let Some(obstacle) = obstacle {
+                        let message = format!("cannot resynchronize table {schema}.{table}: {obstacle}");
+                        return Err(StepError::new(Code::ResyncFailed, message));
+                    }
+                    named.insert((tasks.database.clone(), format!("{schema}.{table}")));
+                }
             }
             if found.len() == before {
                 return Err(StepError::new(

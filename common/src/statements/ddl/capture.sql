@@ -73,6 +73,14 @@ BEGIN
       ));
 END $$;
 
+-- The values that the clauses SET … FROM CURRENT of a statement have given its function.
+CREATE FUNCTION {schema}.settings_of_function(id oid, statement text) RETURNS jsonb LANGUAGE sql STABLE AS $$
+  SELECT coalesce(jsonb_object_agg(name, substr(setting, length(name) + 2)), '{}')
+  FROM pg_proc, unnest(proconfig) AS setting, split_part(setting, '=', 1) AS name,
+    regexp_matches(replace(statement, '"', ''), '\mSET\s+(\S+)\s+FROM\s+CURRENT\M', 'gi') AS clause
+  WHERE oid = id AND lower(name) = lower(clause[1])
+$$;
+
 -- Records the present event. `dropped` and `rewrites` come from the statement's earlier events. A long script
 -- keeps the plans of its first statement while the catalogs grow, so they must not be sequential scans.
 CREATE FUNCTION {schema}.record(tag text, sources jsonb[], role name, settings jsonb, dropped jsonb, rewrites jsonb)
@@ -225,6 +233,9 @@ BEGIN
     AND coalesce({schema}.is_written(xmin, cmin, span), true)
     -- The subscriber needs the definition of a new index to tell whether it has that index already.
     AND (state = 'exists' OR tag = 'CREATE INDEX' OR NOT {schema}.is_local(key));
+  IF tag ~ ' (FUNCTION|PROCEDURE|ROUTINE)$' AND sources[1] ->> 'outline' ~* '\mFROM\s+CURRENT\M' THEN
+    settings := {schema}.settings_of_function((objects #>> '{0,1}')::oid, sources[1] ->> 'statement') || settings;
+  END IF;
   PERFORM {schema}.send(tag, plan.statements[1], settings, facts, problem, role);
   PERFORM {schema}.watch_forced(tables) WHERE tag = 'ALTER TABLE' AND plan.statements[1] ~* 'SECURITY|OWNER|LOGGED';
   -- A table that was not published until now has rows that the subscriber lacks.

@@ -23,10 +23,15 @@ CREATE FUNCTION {schema}.is_written(xmin xid, cmin cid, span bigint[]) RETURNS b
 $$;
 
 -- Names are compared without quotes, because each major version quotes its own keywords. They also name
--- transforms differently.
+-- transforms differently, and the later ones do not qualify the type json.
 CREATE FUNCTION {schema}.key(type text, identity text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
   SELECT type || ' ' || replace(
-    CASE type WHEN 'transform' THEN replace(identity, ' on language ', ' language ') ELSE identity END, '"', '')
+    CASE
+      WHEN type = 'transform' THEN replace(identity, ' on language ', ' language ')
+      WHEN strpos(identity, 'json') = 0 THEN identity
+      ELSE regexp_replace(identity, '([(,]| AS )json(?=[,) [])', '\1pg_catalog.json', 'g')
+    END,
+    '"', '')
 $$;
 
 CREATE FUNCTION {schema}.key(class oid, id oid, sub_id int DEFAULT 0) RETURNS text LANGUAGE plpgsql STABLE AS $$

@@ -25,18 +25,37 @@ CREATE FUNCTION {schema}.ancestors(id oid) RETURNS oid[] LANGUAGE sql STABLE AS 
 $$;
 
 -- The outlines of the tables that match `schema.table` or `table`, in which * stands for any text, and of
--- their descendants.
+-- their descendants. Each has the `obstacle` to its copy, if there is one.
 CREATE FUNCTION {schema}.find_tables(pattern text) RETURNS jsonb LANGUAGE sql STABLE {settings} AS $$
   SELECT coalesce(
-    {schema}.outlines(ARRAY(
-      SELECT unnest({schema}.with_descendants(c.oid))
-      FROM pg_class c
-        JOIN pg_namespace n ON n.oid = c.relnamespace,
-        replace(regexp_replace(pattern, '[\\%_]', '\\\&', 'g'), '*', '%') AS glob
-      WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname)
-        AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob)
-    )),
+    jsonb_agg(outline || jsonb_strip_nulls(
+      jsonb_build_object('obstacle', {schema}.copy_obstacle(ARRAY[{schema}.relation(outline -> 'name')])))),
     '[]')
+  FROM jsonb_array_elements({schema}.outlines(ARRAY(
+    SELECT unnest({schema}.with_descendants(c.oid))
+    FROM pg_class c
+      JOIN pg_namespace n ON n.oid = c.relnamespace,
+      replace(regexp_replace(pattern, '[\\%_]', '\\\&', 'g'), '*', '%') AS glob
+    WHERE (c.relkind = 'p' OR {schema}.logged(ARRAY[c.oid]) <> '{}') AND {schema}.is_replicated(n.nspname)
+      AND (c.relname LIKE glob OR n.nspname || '.' || c.relname LIKE glob)
+  ))) AS outline
+$$;
+
+-- The role as which the subscription is connected, or NULL.
+CREATE FUNCTION {schema}.connected_login() RETURNS name LANGUAGE sql STABLE AS $$
+  SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
+  WHERE database = current_database() AND strpos(slot_name, {schema_name}) = 1 AND backend_type = 'walsender' LIMIT 1
+$$;
+
+-- Why that role would not get all rows of the tables, or NULL.
+CREATE FUNCTION {schema}.copy_obstacle(tables oid[]) RETURNS text LANGUAGE sql STABLE AS $$
+  SELECT format('row-level security would hide rows from the copy; on the publisher, run ALTER ROLE %I BYPASSRLS',
+    rolname)
+  FROM pg_class c, pg_roles
+  WHERE c.oid = ANY (tables) AND relrowsecurity AND NOT (rolsuper OR rolbypassrls)
+    AND (relforcerowsecurity OR NOT pg_has_role(rolname, relowner, 'USAGE'))
+    AND rolname = (SELECT {schema}.connected_login())
+  LIMIT 1
 $$;
 
 -- Runs one of pgleap's own statements on both clusters, so that their catalogs stay equal. The subscriber may lack
@@ -60,21 +79,12 @@ END $$;
 -- Lets the subscription's login read the tables, which it can decode anyway.
 CREATE FUNCTION {schema}.allow_copy(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-  login name := (
-    SELECT usename FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
-    WHERE database = current_database() AND strpos(slot_name, {schema_name}) = 1 AND backend_type = 'walsender' LIMIT 1
-  );
+  login name := {schema}.connected_login();
+  obstacle text := {schema}.copy_obstacle(tables);
   one record;
 BEGIN
   IF login IS NULL THEN RAISE object_in_use USING MESSAGE = 'the subscription is not connected'; END IF;
-  IF EXISTS (
-    SELECT FROM pg_class, pg_roles
-    WHERE pg_class.oid = ANY (tables) AND relrowsecurity AND rolname = login AND NOT (rolsuper OR rolbypassrls)
-      AND (relforcerowsecurity OR NOT pg_has_role(login, relowner, 'USAGE'))
-  ) THEN
-    RAISE 'row-level security would hide rows from the copy; on the publisher, run ALTER ROLE % BYPASSRLS',
-      quote_ident(login);
-  END IF;
+  IF obstacle IS NOT NULL THEN RAISE '%', obstacle; END IF;
   FOR one IN
     SELECT 'SELECT ON ' || t::regclass AS privilege, t AS id
     FROM unnest(tables) AS t WHERE NOT has_table_privilege(login, t, 'SELECT')

@@ -57,6 +57,15 @@ END $$;
 
 CREATE FUNCTION {schema}.forget_announcements() RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
+  -- See `addresses`.
+  IF current_setting('transaction_isolation') = 'serializable' THEN
+    IF NOT EXISTS (
+      SELECT FROM pg_depend JOIN pg_trigger t ON (t.tableoid, t.oid) = (classid, objid)
+      WHERE refclassid = 'pg_proc'::regclass AND refobjid = '{schema}.announce_truncate'::regproc AND tgtype = 31
+    ) THEN
+      RETURN;
+    END IF;
+  END IF;
   DELETE FROM {schema}.state WHERE pid = pg_backend_pid() AND key = 'announced in ' || txid_current();
 END $$;
 

@@ -13,9 +13,12 @@ DECLARE
   batch text := current_setting('pgleap.batch', true);
 BEGIN
   IF statement = '' THEN RETURN false; END IF;
+  -- The database's owner may analyze the sandbox too, and any role can set parameters.
+  IF NOT EXISTS (SELECT FROM pg_temp.pgleap_armed) THEN RETURN false; END IF;
+  -- A parameter without a dot that has no value does not exist in this version.
   PERFORM set_config(key, value, true)
   FROM jsonb_each_text(current_setting('pgleap.settings')::jsonb)
-  WHERE current_setting(key, true) <> value;
+  WHERE coalesce(current_setting(key, true) <> value, strpos(key, '.') > 0);
   EXECUTE statement USING batch;
   RETURN false;
 END $$;
@@ -40,12 +43,19 @@ END $$;
 -- Statements of one role in one transaction share the sandbox, because each new one takes locks until commit.
 CREATE FUNCTION {schema}.open_sandbox(role name) RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' AS $$
 BEGIN
-  IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role THEN
+  IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass('pg_temp.pgleap_sandbox')) = role
+    AND to_regclass('pg_temp.pgleap_armed') IS NOT NULL
+  THEN
     RETURN;
   END IF;
   PERFORM {schema}.mute_event_triggers(), {schema}.close_sandbox(), set_config('pgleap.statement', '', true);
   CREATE TEMPORARY TABLE pgleap_sandbox (one int) WITH (autovacuum_enabled = off) ON COMMIT DROP;
   ALTER TABLE pg_temp.pgleap_sandbox ALTER one SET STATISTICS 0;
+  -- It has a row while `run_as` runs. Its column has it dropped with the table.
+  CREATE TEMPORARY VIEW pgleap_armed AS
+    SELECT 'pg_temp.pgleap_sandbox'::regclass AS sandbox
+    FROM {schema}.state WHERE pid = pg_backend_pid() AND key = 'armed' ORDER BY seq DESC LIMIT 1;
+  GRANT SELECT ON pg_temp.pgleap_armed TO PUBLIC;
   -- A script may have revoked everything from PUBLIC in every schema.
   PERFORM {schema}.share_sandbox()
   WHERE NOT (has_schema_privilege('public', '{schema}'::regnamespace, 'USAGE')
@@ -63,11 +73,14 @@ END $$;
 -- `batch` is the statement's parameter, as text.
 CREATE FUNCTION {schema}.run_as(role name, statement text, settings jsonb, batch text DEFAULT '')
 RETURNS void LANGUAGE plpgsql AS $$
+DECLARE armed tid;
 BEGIN
   PERFORM {schema}.open_sandbox(role);
+  INSERT INTO {schema}.state (pid, key) VALUES (pg_backend_pid(), 'armed') RETURNING ctid INTO armed;
   PERFORM set_config('pgleap.statement', {schema}.in_own_syntax(statement), true),
     set_config('pgleap.settings', settings::text, true), set_config('pgleap.batch', batch, true);
   ANALYZE pg_temp.pgleap_sandbox;
+  PERFORM {schema}.forget_at(armed);
   PERFORM set_config('pgleap.statement', '', true), set_config('pgleap.batch', '', true);
   -- Temporary tables are forbidden in there, but a temporary type could hide another one from later statements.
   IF EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()

@@ -153,6 +153,7 @@ DECLARE
   query text;
   called text[];
   next int;
+  addresses jsonb;
   found jsonb;
 BEGIN
   IF caller LIKE 'SQL function "%' THEN
@@ -192,18 +193,27 @@ BEGIN
           WHERE pid = pg_backend_pid() AND at < statement_timestamp() FOR UPDATE SKIP LOCKED
         ));
       END IF;
-      INSERT INTO {schema}.state (pid, key, seq, value)
-      SELECT pg_backend_pid(), 'statement ' || frame, seq, value
-      FROM unnest(statements) WITH ORDINALITY AS u(value, seq);
+      WITH added AS (
+        INSERT INTO {schema}.state (pid, key, seq, value)
+        SELECT pg_backend_pid(), 'statement ' || frame, seq, value
+        FROM unnest(statements) WITH ORDINALITY AS u(value, seq)
+        RETURNING ctid, seq
+      )
+      SELECT jsonb_agg(ctid ORDER BY seq) INTO addresses FROM added;
+      PERFORM {schema}.remember('addresses ' || frame, addresses) WHERE {schema}.addresses() IS NOT NULL;
       PERFORM {schema}.remember('position ' || frame,
         jsonb_build_array(consume::int, greatest(cardinality(statements), 1)));
     END IF;
   ELSE
     -- A loop may run the same string again.
     next := (progress ->> 0)::int % (progress ->> 1)::int + 1;
-    found := (
-      SELECT value FROM {schema}.state WHERE pid = pg_backend_pid() AND key = 'statement ' || frame AND seq = next
-    );
+    IF {schema}.addresses() IS NULL THEN
+      found := (
+        SELECT value FROM {schema}.state WHERE pid = pg_backend_pid() AND key = 'statement ' || frame AND seq = next
+      );
+    ELSE
+      found := {schema}.recall_at(({schema}.recall('addresses ' || frame) ->> next - 1)::tid, 'statement ' || frame);
+    END IF;
     IF consume THEN PERFORM {schema}.remember('position ' || frame, jsonb_build_array(next, progress -> 1)); END IF;
   END IF;
   RETURN CASE WHEN found ->> 'outline' ~* verb THEN ARRAY[found] ELSE '{}' END;

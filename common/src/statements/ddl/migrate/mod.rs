@@ -20,16 +20,16 @@ pub fn update(
     subscriptions: [&str; 2],
     others: &str,
 ) -> String {
-    let own = fill(access.functions(), schema, subscriptions).replace("{old_major}", &version.0.to_string());
+    let own = fill(&access.functions(), schema, subscriptions).replace("{old_major}", &version.0.to_string());
     let functions = format!("{}\n{}", version.sql(&own), access.adapt(others));
-    fill(include_str!("update.sql").to_owned(), schema, subscriptions)
+    fill(include_str!("update.sql"), schema, subscriptions)
         .replace("{functions}", &functions.replace("\nCREATE FUNCTION ", "\nCREATE OR REPLACE FUNCTION "))
 }
 
 /// Closes the privilege escalation of version 1, until [`replace_first`] can run: its trigger functions could be
 /// attached to any table. Triggers that users have created with them are dropped.
 pub fn protect_first(schema: &str) -> String {
-    fill(include_str!("protect_first.sql").to_owned(), schema, [schema; 2])
+    fill(include_str!("protect_first.sql"), schema, [schema; 2])
 }
 
 /// Has version 1 send the changes of roles and settings on `side`, the publisher.
@@ -43,7 +43,7 @@ pub fn list_first(subscriptions: [&str; 2]) -> String {
 }
 
 fn list_tables(subscriptions: [&str; 2], lock: bool) -> String {
-    fill(include_str!("list_first.sql").to_owned(), "", subscriptions)
+    fill(include_str!("list_first.sql"), "", subscriptions)
         .replace("{publishable}", PUBLISHABLE)
         .replace("{lock}", &lock.to_string())
 }
@@ -62,7 +62,7 @@ pub fn replace_first(schema: &str, subscriptions: [&str; 2]) -> String {
     );
     // Release 0.2 supported no version of PostgreSQL that lacks a fragment's feature.
     let script =
-        PgVersion::NEWEST_TESTED.sql(&fill(script, schema, subscriptions)).replace("{auto_resync}", "true");
+        PgVersion::NEWEST_TESTED.sql(&fill(&script, schema, subscriptions)).replace("{auto_resync}", "true");
     format!(
         "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; {}; SET LOCAL session_replication_role = replica; \
          INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \
