@@ -29,6 +29,12 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             "add a primary key",
         ),
         (
+            true,
+            ALIKE_ROWS,
+            "an UPDATE or DELETE may change another row on the subscriber",
+            "add a primary key",
+        ),
+        (
             applies_as_owner,
             FORCED_ROW_SECURITY,
             "forced row-level security slows replication down, and may stop it",
@@ -209,6 +215,23 @@ WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd'
   ELSE t.col IS NOT NULL AND NOT c.is_primary END
 ORDER BY 1";
 
+/// Columns of tables without a key in which different texts are equal. The apply worker takes the first equal row.
+pub(crate) const ALIKE_ROWS: &str = "\
+WITH RECURSIVE parts AS (
+  SELECT attrelid, attname, atttypid AS part, attcollation AS collation_id
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+  WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND NOT EXISTS (
+    SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
+  UNION
+  SELECT p.attrelid, p.attname, x.* FROM parts p JOIN pg_catalog.pg_type t ON t.oid = part, LATERAL (
+    SELECT greatest(typbasetype, typelem), collation_id
+    UNION ALL SELECT atttypid, attcollation FROM pg_catalog.pg_attribute a
+    WHERE a.attrelid = typrelid AND attnum > 0) x)
+SELECT DISTINCT format('%s.%I.%I', relnamespace::regnamespace, relname, attname)
+FROM parts JOIN pg_catalog.pg_class c ON c.oid = attrelid JOIN pg_catalog.pg_type t ON t.oid = part
+  LEFT JOIN pg_catalog.pg_collation l ON l.oid = collation_id
+WHERE typname = 'citext' AND typtype = 'b' OR to_jsonb(l) -> 'collisdeterministic' = 'false' ORDER BY 1";
+
 /// Tables with a forced policy. From 16 on a subscription applies changes as the table's owner, and a forced
 /// policy binds the owner (worker.c, `TargetPrivilegesCheck`).
 pub const FORCED_ROW_SECURITY: &str = "\
@@ -289,24 +312,26 @@ const MUTED_TRIGGERS: &str = "\
 SELECT format('%s.%I', t.tgrelid::regclass, t.tgname) FROM pg_catalog.pg_seclabel l
 JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHERE l.provider = 'pgleap' ORDER BY 1";
 
-/// Ordinary roles' functions that constraints, indexes, partition keys, generated columns or replica triggers call.
-/// Before version 16, an apply worker runs them as superuser.
-pub const APPLIED_FUNCTIONS: &str = concat!(
-    "\
-SELECT DISTINCT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
+/// The code of ordinary roles that an apply worker runs, before version 16 as superuser: their functions in
+/// constraints, indexes, partition keys and generated columns, and built-in functions with effects in their constraints.
+pub const APPLIED_FUNCTIONS: &str = r"
+SELECT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
 LEFT JOIN pg_catalog.pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
-JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid \
+JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid
   ELSE oprcode::oid END
 JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
 WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
-  OR (classid, objid) IN (SELECT tableoid, oid FROM pg_catalog.pg_trigger WHERE tgenabled IN ('R', 'A')
-      AND NOT ",
-    crate::is_pgleaps_trigger!(),
-    "
-    UNION ALL SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f \
-    JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
-    WHERE @attgenerated(a) <> '') ORDER BY 1"
-);
+  OR (classid, objid) IN (SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f
+    JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum) WHERE @attgenerated(a) <> '')
+UNION
+SELECT format('%I in constraint %I (owner %I)', proname, conname, rolname) FROM pg_catalog.pg_constraint
+LEFT JOIN pg_catalog.pg_class c ON c.oid = conrelid LEFT JOIN pg_catalog.pg_type t ON t.oid = contypid
+JOIN pg_catalog.pg_roles r ON r.oid = coalesce(relowner, typowner) AND NOT rolsuper
+CROSS JOIN regexp_matches(conbin::text, ':(?:op)?funcid (\d+)', 'g') AS called
+JOIN pg_catalog.pg_proc p ON p.oid = called[1]::oid
+WHERE prolang IN (12, 13)
+  AND (provolatile = 'v' AND proname NOT IN ('random', 'clock_timestamp') OR proname ~ '_to_xml')
+ORDER BY 1";
 
 /// The ordinary roles that own a table or can create one, and can therefore add such code.
 pub const CODE_AUTHORS: &str = "\

@@ -76,13 +76,20 @@ pub const WARNINGS: &[(&str, &str)] = &[
 
 /// The checks with an error that only a waiver accepts.
 pub const HARMS: &[(&str, &str)] = &[
-    ("apply-privileges", "A change for which the table's owner lacks the privilege stops replication"),
+    (
+        "apply-privileges",
+        "The owners of the named code can become superusers of a subscriber before version 16. A change for which the table's owner lacks the privilege stops replication",
+    ),
     ("collations", "Queries may miss rows that sort into another range partition"),
     (
         "event-triggers",
         "`ALWAYS` and `REPLICA` event triggers neither audit nor prevent DDL that runs in replica mode",
     ),
     ("old-major", "A byte above 127 in a `\"char\"` column stops replication, or comes back as a backslash"),
+    (
+        "replica-identity",
+        "An UPDATE or DELETE may change another row on the subscriber, and only `validate` finds that",
+    ),
     ("unlogged-references", "`TRUNCATE … CASCADE` of a referenced table stops replication"),
     ("untested-major", "pgleap has not been tested with that major version"),
 ];

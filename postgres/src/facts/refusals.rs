@@ -31,7 +31,7 @@ struct Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 16] = [
+const QUERIES: [Query; 17] = [
     Query {
         name: "session-libraries",
         below: u32::MAX,
@@ -41,6 +41,7 @@ const QUERIES: [Query; 16] = [
                 AND (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolcanlogin))
                 AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
     },
+    Query { name: "alike-rows", below: u32::MAX, sql: crate::hazards::ALIKE_ROWS },
     Query { name: "owner-privileges", below: u32::MAX, sql: crate::hazards::OWNERS_WITHOUT_PRIVILEGES },
     Query {
         name: "hash-indexes",
@@ -167,7 +168,7 @@ const PARTITION_QUERIES: [Query; 2] = [
 
 /// About the configuration files, which only a superuser may read, from version 10 on.
 const FILE_QUERIES: [Query; 3] = [
-    // Where an earlier rule treats a superuser differently, and so does not cover a new one.
+    // For the server's own host, only where an earlier rule treats a superuser differently.
     Query {
         name: "trust-rules",
         below: u32::MAX,
@@ -176,7 +177,10 @@ const FILE_QUERIES: [Query; 3] = [
               WHERE auth_method = 'trust' AND database <> '{replication}'
                 AND EXISTS (SELECT FROM unnest(user_name) AS u
                   WHERE CASE WHEN u ~ '^/' THEN 'pgleap_0123ab_r' ~ substr(u, 2) ELSE u = 'all' END)
-                AND EXISTS (SELECT FROM rules e
+                AND (CASE WHEN netmask IS NULL THEN address NOT IN ('samehost', 'localhost')
+                    ELSE NOT (address::inet << '127.0.0.0/8' AND netmask::inet >= '255.0.0.0'
+                      OR address = '::1' AND netmask::inet >= 'ffff::') END
+                  OR EXISTS (SELECT FROM rules e
                   WHERE e.place < t.place AND e.auth_method <> 'trust' AND e.database <> '{replication}'
                     AND EXISTS (SELECT FROM unnest(e.user_name) AS u, pg_roles r WHERE rolsuper AND rolcanlogin
                       AND (u = rolname OR u = '+' || rolname
@@ -184,7 +188,7 @@ const FILE_QUERIES: [Query; 3] = [
                     AND CASE WHEN e.netmask IS NULL OR t.netmask IS NULL THEN true
                       WHEN family(e.netmask::inet) <> family(t.netmask::inet) THEN false
                       ELSE (e.address::inet & e.netmask::inet & t.netmask::inet)
-                        = (t.address::inet & e.netmask::inet & t.netmask::inet) END)
+                        = (t.address::inet & e.netmask::inet & t.netmask::inet) END))
               ORDER BY place",
     },
     Query {

@@ -25,13 +25,18 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
     let primary = fleet.old.primary();
     let hba = primary.data_dir.join("pg_hba.conf");
     let rules = std::fs::read_to_string(&hba)?;
-    let restricted = "host all postgres 192.0.2.0/24 reject\n";
-    let harmless = "host all all 198.51.100.0/24 trust\nhost all all 2001:db8::/32 trust\n";
-    std::fs::write(&hba, format!("{restricted}{harmless}host all all 192.0.2.7/32 trust\n{rules}"))?;
+    let restricted = "host all postgres 127.0.0.2/32 reject\n";
+    let harmless = "host all all 127.0.0.3/32 trust\nhost all etl 2001:db8::/32 trust\n";
+    let harmful =
+        "host all all 127.0.0.2/32 trust\nhost all all 192.0.2.0/24 trust\nhost all all ::/0 trust\n";
+    std::fs::write(&hba, format!("{restricted}{harmless}{harmful}{rules}"))?;
     for statement in [
         "CREATE ROLE etl LOGIN; ALTER ROLE etl SET session_preload_libraries = adminpack",
         "CREATE TABLE item (id int PRIMARY KEY); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY REFERENCES item)",
         "ALTER TABLE item OWNER TO etl; REVOKE DELETE ON item FROM etl",
+        "CREATE FUNCTION fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true'; ALTER FUNCTION fits OWNER TO etl",
+        "ALTER TABLE item ADD CHECK (fits(id)), ADD CONSTRAINT reads CHECK (query_to_xml('SELECT', true, true, '') IS NOT NULL)",
+        "CREATE EXTENSION citext; CREATE TABLE invited (mails citext[]); ALTER TABLE invited REPLICA IDENTITY FULL",
         "ALTER SYSTEM SET synchronous_standby_names = '*'",
         "SELECT pg_reload_conf()",
     ] {
@@ -42,7 +47,10 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
     let start = ["start", "ledger", "--accept-warnings"];
     let refused = fleet.pgleap(&start).await?;
     let named = [
-        "without a password: line 4.",
+        "without a password: line 4, line 5, line 6.",
+        "fits(integer) (owner etl)",
+        "query_to_xml in constraint reads (owner etl)",
+        "public.invited.mails",
         "not installed: adminpack",
         "public.cache refers to public.item",
         "owner etl lacks DELETE",
@@ -52,8 +60,10 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         ensure!(refused.code == 1 && refused.stderr.contains(object), "{object}: {}", refused.text());
     }
 
-    std::fs::write(&hba, format!("{restricted}{harmless}host all etl 192.0.2.7/32 trust\n{rules}"))?;
+    std::fs::write(&hba, format!("{restricted}{harmless}{rules}"))?;
     for statement in [
+        "ALTER FUNCTION fits OWNER TO postgres; ALTER TABLE item DROP CONSTRAINT reads",
+        "ALTER TABLE invited ADD id serial PRIMARY KEY, REPLICA IDENTITY DEFAULT",
         "ALTER ROLE etl RESET session_preload_libraries; GRANT ALL ON item TO etl; ALTER TABLE cache SET LOGGED",
         "ALTER SYSTEM SET synchronous_standby_names = o2",
         "SELECT pg_reload_conf()",
@@ -175,6 +185,27 @@ async fn target_that_accepts_no_connection_is_no_success() -> Result<()> {
     let says_all = ["writes have moved", "not accept a new connection", "pgleap reverse"];
     ensure!(moved.code == 7 && says_all.iter().all(|part| moved.stderr.contains(part)), "{}", moved.text());
     ensure!(scenario.writer(LIMIT).await? == Side::New, "the writes have not moved");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn target_that_stops_after_the_switchover_is_no_success() -> Result<()> {
+    let mut scenario = Scenario::ready(&[("tries", "1")]).await?;
+    let fleet = &scenario.fleet;
+    fleet.hold(COORDINATOR, "switchover.followed")?;
+    let command = fleet.begin(&["switchover", &fleet.name, "--accept", ACCEPT_WATCHED]);
+    fleet.held(COORDINATOR, "switchover.followed", LIMIT).await?;
+    fleet.signal_agent(&scenario.leader(Side::New).name, Signal::SIGKILL)?;
+    scenario.leader(Side::New).kill().await?;
+    fleet.release(COORDINATOR, "switchover.followed")?;
+    let moved = command.end(SWITCHOVER_TIMEOUT).await?;
+    ensure!(
+        moved.code == 7 && moved.stderr.contains("writes have moved"),
+        "{}: {}",
+        moved.code,
+        moved.text()
+    );
     scenario.fleet.passed();
     Ok(())
 }

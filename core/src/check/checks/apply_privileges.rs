@@ -9,10 +9,12 @@ pub(super) const CHECK: Check = Check {
     methods: Method::ALL,
     needs: &[],
     verifies: "No ordinary role's code can run as superuser on a subscriber, and owners have the privileges to apply changes.",
-    why: "Before PostgreSQL 16, an apply worker runs constraints, index expressions and replica triggers as superuser. The old cluster is a subscriber after a switchover.",
+    why: "Before PostgreSQL 16, an apply worker runs constraints and index expressions as superuser. The old cluster is a subscriber after a switchover.",
     hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends. On a remote node, they could become only pgleap's login.",
     run,
 };
+
+const FIX: &str = "Review each function, and make a superuser its owner until the operation is finished: ALTER FUNCTION ... OWNER TO. A SECURITY DEFINER function would then have more privileges; drop the constraint or index that calls such a function, or a built-in one.";
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = code_of_users(view)?;
@@ -60,19 +62,20 @@ fn code_of_users(view: &View<'_>) -> Verdict {
     }
     let subscriber =
         if major.needs_pglogical() { "either cluster".to_owned() } else { format!("PostgreSQL {major}") };
-    let note = |subject, what: &str, names: &[String]| {
-        Problem::note(
-            subject,
-            format!("while {subscriber} subscribes, {what} as superuser: {}", few(names)),
-            CHECK.hint,
-        )
+    let note = |at, roles: &[String]| {
+        let message =
+            format!("while {subscriber} subscribes, these roles can run code as superuser: {}", few(roles));
+        Problem::note(at, message, CHECK.hint)
     };
-    let mut found =
-        in_databases(view, |db| &db.code_authors, |at, roles| note(at, "these roles can run code", roles))?;
+    let mut found = in_databases(view, |db| &db.code_authors, note)?;
     found.extend(in_databases(
         view,
         |db| &db.applied_functions,
-        |at, all| note(at, "these functions run", all),
+        |at, all| {
+            let message =
+                format!("while {subscriber} subscribes, these functions run as superuser: {}", few(all));
+            Problem::harm(at, message, FIX)
+        },
     )?);
     Some(found)
 }
@@ -98,7 +101,7 @@ mod tests {
         case.expect("apply-privileges", Note, "can run code as superuser: app");
         let mut case = healthy();
         case.database("app").applied_functions.push("public.f(integer) (owner app)".into());
-        case.expect("apply-privileges", Note, "public.f(integer) (owner app)");
+        case.expect("apply-privileges", Error, "public.f(integer) (owner app)");
         case.cluster.old.version = 16;
         case.expect("apply-privileges", Note, "change rows there: public.f");
     }

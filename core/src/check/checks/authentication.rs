@@ -24,7 +24,7 @@ fn run(view: &View<'_>) -> Verdict {
         problems.push(Problem::error(
             &subject,
             format!(
-                "pg_hba.conf restricts the superusers by name, but would admit pgleap's without a password: {}",
+                "pg_hba.conf would admit pgleap's superuser without a password: {}",
                 few(&trusting)
             ),
             "On every old node, replace \"all\" in these lines by the applications' roles or a group (+name), or \"trust\" by \"scram-sha-256\". Then reload.",
