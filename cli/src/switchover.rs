@@ -6,7 +6,8 @@ use clap::Args;
 use pgleap_common::units::count;
 use pgleap_core::codes::with_code;
 use pgleap_proto::fleet::{
-    LastSwitchover, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply, TrySwitchoverRequest,
+    LastSwitchover, OperationStatus, SwitchoverRequest, SwitchoverStatus, TrySwitchoverReply,
+    TrySwitchoverRequest,
 };
 use pgleap_proto::states::{OperationState, SwitchoverStage};
 use pgleap_proto::traffic::Side;
@@ -202,10 +203,10 @@ async fn client_path_faults(
     let mut poller = watch::Poller::new(connection);
     loop {
         let status = poller.operation(out, operation).await?;
-        let broken = status.problems.iter().filter(|one| one.code.parse() == Ok(Code::ClientPathBroken));
-        let faults =
-            Vec::from_iter(broken.map(|one| with_code(&format!("{}. {}", one.message, one.cure), &one.code)));
-        if status.is(OperationState::Waiting) && status.inspection_age_seconds.is_none() {
+        let faults = reasons_to_doubt(&status);
+        let is_untried = status.inspection_age_seconds.is_none()
+            && (status.is(OperationState::Waiting) || status.is(OperationState::Running));
+        if faults.is_empty() && is_untried {
             if first_check.is_over() {
                 return Ok(vec![format!("no new connection was tried within {} s", CHECK_TIMEOUT.as_secs())]);
             }
@@ -217,6 +218,23 @@ async fn client_path_faults(
         }
         poller.sleep().await;
     }
+}
+
+/// Why a new connection has failed, or cannot be tried.
+fn reasons_to_doubt(status: &OperationStatus) -> Vec<String> {
+    let broken = status.problems.iter().filter(|one| one.code.parse() == Ok(Code::ClientPathBroken));
+    let mut reasons =
+        Vec::from_iter(broken.map(|one| with_code(&format!("{}. {}", one.message, one.cure), &one.code)));
+    if status.is(OperationState::Stopped) {
+        reasons.push(format!(
+            "no new connection was tried, because the operation has stopped: {}",
+            status.reason
+        ));
+    } else if reasons.is_empty() && status.inspection_age_seconds.is_none() {
+        let errors = status.blockers.iter().flat_map(|blocker| &blocker.diagnostic);
+        reasons.extend(errors.filter(|error| error.is(Code::PrimaryUnreachable)).map(ToString::to_string));
+    }
+    reasons
 }
 
 pub(super) fn stage(switchover: &SwitchoverStatus) -> &str {

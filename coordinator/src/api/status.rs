@@ -200,7 +200,10 @@ impl Api {
             blockers: self.blockers(operation, &topology, source).await,
             deferred_checks: source.deferred_checks(),
             schema_age: self.schema_comparison_age(operation),
-            inspection_age: inspection.as_ref().map(|inspection| inspection.at.elapsed()),
+            inspection_age: inspection
+                .as_ref()
+                .filter(|one| one.blockers.is_ok())
+                .map(|one| one.at.elapsed()),
             only_copies: inspection.iter().flat_map(|inspection| inspection.only_copies.clone()).collect(),
             client_path: inspection.iter().flat_map(|inspection| inspection.client_path.clone()).collect(),
             reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),

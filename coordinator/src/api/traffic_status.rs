@@ -7,7 +7,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::traffic::{Comparison, ObserveReply, RouteReadsReply};
 
 use super::unknown_status::is_monitored;
-use crate::driver::{TrafficNow, local_writes};
+use crate::driver::{STALE, TrafficNow, local_writes};
 use pgleap_core::codes::{Occasion, shown};
 use pgleap_core::plan::{Phase, Side, TrafficTopology};
 use pgleap_core::state::{Operation, StepState, Traffic};
@@ -164,7 +164,7 @@ fn nodes(topology: &TrafficTopology, now: &TrafficNow, settled: bool, is_switchi
         };
         match now.nodes.get(name) {
             None => NodeStatus { being_looked_at: !settled, ..unknown("not polled yet") },
-            Some(Err(_)) if is_switching => {
+            Some(Err(why)) if is_switching && why == STALE => {
                 NodeStatus { being_looked_at: true, ..unknown("not polled during a switchover") }
             }
             Some(Err(why)) => unknown(why),

@@ -12,7 +12,7 @@ pub const MAX_FACT_AGE: Duration = Duration::from_secs(15);
 /// The time between two polls if a call times out. After a longer time, polling was suspended.
 const MAX_ROUND: Duration = Duration::from_secs(7);
 /// Why a fact is unknown although its latest poll succeeded.
-pub(super) const STALE: &str = "the latest observation is too old";
+pub const STALE: &str = "the latest observation is too old";
 
 /// Something that the driver polls about a node or a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -66,7 +66,7 @@ pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use copy_rows::copy_local_writes;
 pub use errors::{status_diagnostic, unreachable_code};
 pub use failover_check::{FailoverVerdict, observe_all_nodes};
-pub use freshness::{Fact, Freshness, MAX_FACT_AGE, Unknown};
+pub use freshness::{Fact, Freshness, MAX_FACT_AGE, STALE, Unknown};
 pub use live::{Live, LiveLine, LiveStatus, TrafficNow};
 pub(crate) use offers::offer_standbys;
 pub(crate) use releases::Mismatches;
