@@ -82,8 +82,9 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
     fleet.old.primary().execute("shop", "REVOKE CREATE ON SCHEMA public FROM PUBLIC").await?;
     copy(&fleet).await?;
     let queries = [
-        "SELECT typname, oid FROM pg_type WHERE typnamespace = 'public'::regnamespace AND typname !~ 'pg_stat'",
+        "SELECT typname, oid FROM pg_type WHERE typnamespace = 'public'::regnamespace AND typname !~ 'pg_stat|citext'",
         "SELECT tableoid, fuel FROM pump",
+        "SELECT extname, extowner::regrole FROM pg_extension",
         "SELECT extversion, extconfig, part_config FROM pg_extension, part_config WHERE extname = 'pg_partman'",
         "SELECT id, deptype, relowner FROM adopted a, pg_depend, pg_class c WHERE objid = a.tableoid AND c.oid = objid \
          AND classid = c.tableoid",

@@ -29,19 +29,25 @@ pub(super) struct Extension {
     name: String,
     schema: String,
     version: String,
+    owner: String,
 }
 
 impl Extension {
-    /// Installs this version if the server has it, and otherwise the default one.
+    /// Installs this version if the server has it, and otherwise the default one. No command changes the owner of an
+    /// extension, so a superuser installs it as that role, if the role may.
     pub fn create(&self) -> String {
         let create =
             format!("CREATE EXTENSION IF NOT EXISTS {} SCHEMA {}", ident(&self.name), ident(&self.schema));
         let block = format!(
-            "BEGIN EXECUTE concat({}, (SELECT format(' VERSION %L', version) FROM pg_available_extension_versions \
-               WHERE name = {} AND version = {})); END",
+            "DECLARE owner name := {}; statement text := concat({}, \
+               (SELECT format(' VERSION %L', version) FROM pg_available_extension_versions \
+                 WHERE name = {} AND version = {})); \
+             {}",
+            literal(&self.owner),
             literal(&create),
             literal(&self.name),
-            literal(&self.version)
+            literal(&self.version),
+            include_str!("create_extension.sql")
         );
         format!("DO {};\n", literal(&block))
     }

@@ -7,6 +7,7 @@ WITH RECURSIVE levels(id, level) AS (
 )
 SELECT coalesce(jsonb_agg(jsonb_build_object(
   'id', e.tableoid || ' ' || e.oid, 'name', extname, 'schema', nspname, 'version', extversion,
+  'owner', pg_get_userbyid(extowner),
   'members', ARRAY(
     SELECT jsonb_build_object('id', classid || ' ' || objid, 'type', type, 'identity', identity,
       'is_later', age(d.xmin) < age(e.xmin))

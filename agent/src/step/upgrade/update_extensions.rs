@@ -77,7 +77,7 @@ impl Outdated {
         let obstacle = match begin_update(&session, &self.name, &statement).await {
             Ok(columns) if columns.is_empty() || rows == Rows::ToBeCopied => None,
             Ok(columns) => Some(format!("the update would change these columns: {}", columns.join(", "))),
-            Err(error) => match error.as_db_error() {
+            Err(error) => match error.as_db_error().filter(|refusal| !may_pass(refusal.code().code())) {
                 Some(refusal) => Some(format!(
                     "the update fails: {}{}",
                     refusal.message(),
@@ -101,6 +101,11 @@ impl Outdated {
             self.name, self.installed, self.database
         )
     }
+}
+
+/// Whether the same update may succeed later: after a lost connection, a conflict, a lack of resources, or a cancel.
+fn may_pass(sqlstate: &str) -> bool {
+    ["08", "40", "53", "55P03", "57"].iter().any(|class| sqlstate.starts_with(class))
 }
 
 const OUTDATED: &str = concat!(
