@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::Signal;
 
 use crate::harness::eventually;
 use crate::harness::failpoints::COORDINATOR;
@@ -55,7 +56,7 @@ pub enum HostRole {
     Replica,
 }
 
-/// What to kill and restart. The signal is always SIGKILL.
+/// What to kill and restart, or to freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victim {
     /// The coordinator.
@@ -80,6 +81,13 @@ pub enum Fault {
         /// What to kill.
         victim: Victim,
     },
+    /// The coordinator is held at a failpoint, and continues when a process has been frozen with SIGSTOP.
+    Freeze {
+        /// Failpoint of the coordinator.
+        place: &'static str,
+        /// What to freeze.
+        victim: Victim,
+    },
     /// An agent dies at one of its own failpoints, and is restarted.
     AgentDies {
         /// Failpoint of the agent.
@@ -94,12 +102,13 @@ impl Fault {
     pub fn name(self) -> String {
         match self {
             Fault::Kill { place, victim } => format!("{place} {victim:?}"),
+            Fault::Freeze { place, victim } => format!("{place} frozen {victim:?}"),
             Fault::AgentDies { place, role } => format!("{place} dies {role:?}"),
         }
     }
 }
 
-/// Returns every possible fault.
+/// Returns every crash.
 pub fn all() -> Vec<Fault> {
     use HostRole::{Balancer, Pooler, Replica, SecondPooler, Source, Target};
     let agents = [Source, Target, Pooler, SecondPooler, Balancer, Replica].map(Victim::Agent);
@@ -111,6 +120,37 @@ pub fn all() -> Vec<Fault> {
     let deaths = AGENT_FAILPOINTS.iter().map(|(place, role)| Fault::AgentDies { place, role: *role });
     kills.chain(deaths).collect()
 }
+
+/// The failpoints at which clients wait.
+pub const PAUSE_FAILPOINTS: [&str; 6] = [
+    "switchover.paused",
+    "switchover.fenced",
+    "switchover.settled",
+    "switchover.sealed",
+    "switchover.decided",
+    "switchover.led",
+];
+
+/// Returns a freeze of each participant at one of those.
+pub fn freezes(place: &'static str) -> Vec<Fault> {
+    let agents = [HostRole::Source, HostRole::Target, HostRole::Pooler].map(Victim::Agent);
+    let others = [Victim::Source, Victim::Target, Victim::Pooler];
+    Vec::from_iter(agents.into_iter().chain(others).map(|victim| Fault::Freeze { place, victim }))
+}
+
+/// Whether no client can be served without this process, if it freezes at that failpoint.
+fn is_needed(victim: Victim, place: &str) -> bool {
+    let is_sealed = PAUSE_FAILPOINTS[3..].contains(&place);
+    match victim {
+        Victim::Source | Victim::Agent(HostRole::Source) => !is_sealed,
+        Victim::Agent(HostRole::Target) => is_sealed && place != "switchover.led",
+        Victim::Target => is_sealed,
+        Victim::Coordinator | Victim::Pooler | Victim::Agent(_) => false,
+    }
+}
+
+/// `hold` of [`SHORT_DEADLINES`](crate::switching::SHORT_DEADLINES), and time for a busy machine.
+const FREEZE_LIMIT: Duration = Duration::from_secs(12);
 
 /// Returns the seed for random samples: the value of the environment variable, or 1.
 pub fn seed(variable: &str) -> u64 {
@@ -160,6 +200,21 @@ async fn inject(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()
             kill_and_start(scenario, from, victim).await?;
             scenario.fleet.release(COORDINATOR, place)?;
             // Depending on the failpoint, the switchover succeeds or is aborted. Both are correct.
+            verb.end(SWITCHOVER_TIMEOUT).await?;
+        }
+        Fault::Freeze { place, victim } => {
+            scenario.fleet.hold(COORDINATOR, place)?;
+            let verb = begin(scenario, from);
+            held(scenario, place, &verb).await?;
+            signal(scenario, from, victim, Signal::SIGSTOP)?;
+            scenario.fleet.release(COORDINATOR, place)?;
+            // For a process that is needed, this lets every deadline pass.
+            let served = scenario.write_more_within(30, FREEZE_LIMIT).await;
+            signal(scenario, from, victim, Signal::SIGCONT)?;
+            if !is_needed(victim, place) {
+                served.context("clients wait for a process that they do not need")?;
+            }
+            scenario.write_more_within(30, FREEZE_LIMIT).await.context("clients wait after the freeze")?;
             verb.end(SWITCHOVER_TIMEOUT).await?;
         }
         Fault::AgentDies { place, role } => {
@@ -243,6 +298,16 @@ pub async fn dies(scenario: &mut Scenario, process: &str, place: &str, verb: Run
     }
     scenario.fleet.start_daemon(process).await?;
     verb.end(SWITCHOVER_TIMEOUT).await.map(drop)
+}
+
+fn signal(scenario: &Scenario, from: Side, victim: Victim, signal: Signal) -> Result<()> {
+    match victim {
+        Victim::Coordinator => bail!("a coordinator that is held stands for a frozen one"),
+        Victim::Agent(role) => scenario.fleet.signal_agent(&host(scenario, from, role)?, signal),
+        Victim::Pooler => scenario.fleet.poolers[0].poolers[0].signal(signal),
+        Victim::Source => scenario.leader(from).signal_all(signal),
+        Victim::Target => scenario.leader(from.other()).signal_all(signal),
+    }
 }
 
 async fn kill_and_start(scenario: &mut Scenario, from: Side, victim: Victim) -> Result<()> {

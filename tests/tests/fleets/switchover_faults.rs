@@ -2,6 +2,7 @@
 //!
 //! Verifies that:
 //! - after each fault, exactly one cluster serves clients again within the deadline, and never both;
+//! - clients wait for a frozen process only if they cannot be served without it, and not after it continues;
 //! - no pooler stays paused, and the other cluster replicates;
 //! - every transaction exists exactly once on both primaries and their standbys;
 //! - after all faults, `finish` following `reverse` leaves nothing on the old cluster;
@@ -67,7 +68,7 @@ mod each {
     /// The failpoint at which the coordinator is held, or `None` if an agent aborts at its own failpoint.
     fn held_at(fault: &Fault) -> Option<&'static str> {
         match fault {
-            Fault::Kill { place, .. } => Some(place),
+            Fault::Kill { place, .. } | Fault::Freeze { place, .. } => Some(place),
             Fault::AgentDies { .. } => None,
         }
     }
@@ -100,6 +101,27 @@ mod each {
         kill_when_resumed: Some("switchover.resumed"),
         kill_when_followed: Some("switchover.followed"),
         agents_abort: None,
+    }
+}
+
+mod frozen {
+    use super::*;
+
+    async fn survive_freezes(place: &'static str) -> Result<()> {
+        let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
+        survive(&mut scenario, faults::freezes(place)).await?;
+        scenario.fleet.passed();
+        Ok(())
+    }
+
+    test_each! {
+        survive_freezes, covering faults::PAUSE_FAILPOINTS;
+        when_paused: "switchover.paused",
+        when_fenced: "switchover.fenced",
+        when_settled: "switchover.settled",
+        when_sealed: "switchover.sealed",
+        when_decided: "switchover.decided",
+        when_led: "switchover.led",
     }
 }
 
