@@ -155,8 +155,10 @@ lint: lint-python
 
 test: lint test-quick
 
-test-aws: setup-compiler
+lint-aws: setup-compiler
 	$(CARGO) clippy -p pgleap-aws --all-targets -- -D warnings
+
+test-aws: setup-compiler
 	$(CARGO) test -p pgleap-aws
 
 $(GROUPS:%=test-%): test-%: build-tests
@@ -165,12 +167,12 @@ $(GROUPS:%=test-%): test-%: build-tests
 $(filter-out test-quick,$(GROUPS:%=test-%)): setup
 test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
-test-ci: setup-browser test-aws
+test-ci: setup-browser lint-aws
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager
 test-managed: setup-managed
-test-snapshots: setup-snapshots
+test-snapshots: setup-snapshots test-aws
 test-seeds: setup-backups
 test-same-hosts: setup-hosts
 test-copy test-versions: setup-versions
@@ -242,7 +244,7 @@ lint-ansible:
 clean:
 	$(CARGO) clean
 
-.PHONY: help build build-aws build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) test-aws test-rotating test-all
+.PHONY: help build build-aws build-tests demo playground playground-stop lint test $(GROUPS:%=test-%) lint-aws test-aws test-rotating test-all
 .PHONY: setup setup-compiler setup-servers setup-versions setup-browser setup-addresses setup-neighbors setup-backups setup-hosts
 .PHONY: setup-managed setup-snapshots setup-quick setup-zookeeper setup-vip-manager setup-oldest-major setup-newest-major setup-metrics setup-pgvector
 .PHONY: setup-pglogical setup-releases setup-packages simulate swarm bench bench-scale bench-apply bench-copy bench-idle bench-group deb rpm audit lint-ansible clean
