@@ -82,9 +82,8 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
     fleet.old.primary().execute("shop", "REVOKE CREATE ON SCHEMA public FROM PUBLIC").await?;
     copy(&fleet).await?;
     let queries = [
-        "SELECT typname, oid FROM pg_type WHERE typnamespace = 'public'::regnamespace AND typname !~ 'pg_stat|citext'",
+        "SELECT typname, oid FROM pg_type WHERE typnamespace = 'public'::regnamespace AND typname !~ 'pg_stat'",
         "SELECT tableoid, fuel FROM pump",
-        "SELECT extname, extowner::regrole FROM pg_extension",
         "SELECT extversion, extconfig, part_config FROM pg_extension, part_config WHERE extname = 'pg_partman'",
         "SELECT id, deptype, relowner FROM adopted a, pg_depend, pg_class c WHERE objid = a.tableoid AND c.oid = objid \
          AND classid = c.tableoid",
@@ -129,7 +128,7 @@ async fn keeps_the_extensions_of_a_new_database() -> Result<()> {
     create(&fleet, "later", "UTF8", include_str!("copy_schema_members.sql")).await?;
     replicate(&fleet, "later").await?;
     let queries = [
-        "SELECT extname, extversion FROM pg_extension",
+        "SELECT extname, extversion, extowner::regrole FROM pg_extension",
         "SELECT extname, replace(identity, 'pg_catalog.', '') \
          FROM pg_extension e, pg_depend, pg_identify_object(classid, objid, 0) \
          WHERE refobjid = e.oid AND deptype = 'e' AND (type <> 'type' OR name = 'urgency')",

@@ -3,10 +3,6 @@ DROP EXTENSION plpgsql;
 CREATE EXTENSION plpgsql;
 
 CREATE ROLE watcher;
-DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO watcher', current_database()); END $$;
-SET ROLE watcher;
-CREATE EXTENSION citext;
-RESET ROLE;
 CREATE EXTENSION pg_stat_statements;
 GRANT EXECUTE ON FUNCTION pg_stat_statements_reset TO watcher;
 REVOKE SELECT ON pg_stat_statements FROM PUBLIC;

@@ -27,3 +27,9 @@ ALTER EXTENSION hstore ADD SEQUENCE queue_id_seq;
 ALTER EXTENSION cube ADD TABLE idle;
 ALTER EXTENSION cube ADD FUNCTION motto;
 GRANT INSERT ON queue TO pg_monitor;
+
+-- No dump has the owner of an extension.
+DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO app', current_database()); END $$;
+SET ROLE app;
+CREATE EXTENSION citext;
+RESET ROLE;
