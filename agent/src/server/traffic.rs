@@ -12,8 +12,9 @@ use pgleap_proto::traffic::{
     ArmTargetReply, ArmTargetRequest, BlockersReply, BlockersRequest, CarryReply, CarryRequest,
     CloseIdleReply, CloseIdleRequest, FenceReply, FenceRequest, FencingToken, FollowReply, FollowRequest,
     InUseReply, InUseRequest, LeadReply, LeadRequest, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
-    ResumeReply, ResumeRequest, RouteReadsReply, RouteReadsRequest, SealReply, SealRequest, SettleReply,
-    SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
+    ProbeReply, ProbeRequest, ResumeReply, ResumeRequest, RouteReadsReply, RouteReadsRequest, SealReply,
+    SealRequest, SettleReply, SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply,
+    WarmUpRequest,
 };
 use pgleap_system::error::StepError;
 use tonic::{Code, Request, Response, Status};
@@ -110,6 +111,7 @@ service! {
     fence(FenceRequest) -> FenceReply: sides.fence, "fence a primary";
     settle(SettleRequest) -> SettleReply: sides.settle, "wait for a subscriber to catch up";
     seal(SealRequest) -> SealReply: sides.seal, "confirm a fence";
+    probe(ProbeRequest) -> ProbeReply: sides.probe, "probe a primary";
     lead(LeadRequest) -> LeadReply: sides.lead, "open a primary to clients";
     follow(FollowRequest) -> FollowReply: sides.follow, "reverse replication";
     abort(AbortRequest) -> AbortReply: sides.abort, "abort a switchover attempt";

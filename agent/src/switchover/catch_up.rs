@@ -9,7 +9,7 @@ use futures::future::{join, try_join, try_join_all, try_join3};
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_postgres::sql;
 use pgleap_proto::Lsn;
-use pgleap_proto::traffic::{SettleReply, SettleRequest};
+use pgleap_proto::traffic::{ProbeReply, ProbeRequest, SettleReply, SettleRequest};
 use pgleap_system::error::{Code, Result, StepError, WithContext, required};
 use pgleap_system::wait::Wait;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,6 +34,19 @@ pub(super) async fn run(call: &Call, target: &Target, request: SettleRequest) ->
     // Both run to completion: a statement must not be in progress when the attempt is aborted.
     let (reply, session) = join(catch_up(call, target, request), login).await;
     session.and(reply)
+}
+
+/// The call Probe. The server cannot enforce a timeout if it is frozen.
+pub(super) async fn probe(target: &Target, request: ProbeRequest) -> Result<ProbeReply> {
+    let limit = Duration::from_millis(request.timeout_ms);
+    let what = match timeout(limit, sql::in_recovery(target.sessions.any()?)).await {
+        Ok(Ok(false)) => return Ok(ProbeReply {}),
+        Ok(Ok(true)) => "is a standby now".to_owned(),
+        Ok(Err(error)) => format!("is unavailable: {error}"),
+        Err(_) => "does not respond".to_owned(),
+    };
+    let message = format!("node \"{}\" {what}", target.view.node().name);
+    Err(StepError::timeout(Code::AttemptPrimaryUnavailable, message))
 }
 
 async fn catch_up(call: &Call, target: &Target, request: SettleRequest) -> Result<SettleReply> {

@@ -70,9 +70,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::traffic::{
     AbortReply, AbortRequest, ArmSourceReply, ArmSourceRequest, ArmTargetReply, ArmTargetRequest,
-    BlockersReply, BlockersRequest, CarryReply, CarryRequest, Cluster, FenceReply, FenceRequest, FollowReply,
-    FollowRequest, HandoverOptions, LeadReply, LeadRequest, SealReply, SealRequest, SettleReply,
-    SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
+    BlockersReply, BlockersRequest, CarryReply, CarryRequest, FenceReply, FenceRequest, FollowReply,
+    FollowRequest, HandoverOptions, LeadReply, LeadRequest, ProbeReply, ProbeRequest, SealReply, SealRequest,
+    SettleReply, SettleRequest, TerminateIdleReply, TerminateIdleRequest, WarmUpReply, WarmUpRequest,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -119,6 +119,13 @@ struct Operation {
     newest: Mutex<Option<FencingToken>>,
     source: Arc<tokio::sync::Mutex<Option<Source>>>,
     target: Arc<tokio::sync::Mutex<Option<Target>>>,
+}
+
+/// Discards what is prepared, unless a call is using it.
+fn discard_if_idle<T>(prepared: &tokio::sync::Mutex<Option<T>>) {
+    if let Ok(mut held) = prepared.try_lock() {
+        *held = None;
+    }
 }
 
 /// What every call may use.
@@ -381,6 +388,17 @@ impl SwitchoverService {
         .await
     }
 
+    /// Confirms that the target still responds.
+    pub async fn probe(&self, token: FencingToken, request: ProbeRequest) -> Result<ProbeReply> {
+        self.run(token, |call| async move {
+            match call.target().await?.as_ref() {
+                Some(target) if target.token == call.token => catch_up::probe(target, request).await,
+                other => call.not_prepared("subscriber", other.map(|target| &target.token)),
+            }
+        })
+        .await
+    }
+
     /// Opens the target to clients. After an error the caller has to repeat the call.
     pub async fn lead(&self, token: FencingToken, request: LeadRequest) -> Result<LeadReply> {
         self.run(token, |call| async move {
@@ -404,27 +422,18 @@ impl SwitchoverService {
     pub async fn abort(&self, token: FencingToken, request: AbortRequest) -> Result<AbortReply> {
         self.run(token, |call| async move {
             // A server that does not respond must not keep the other one fenced, if this agent serves both.
-            if request.cluster.as_ref().is_some_and(Cluster::has_remote) {
-                let Operation { source, target, .. } = &*call.operation;
-                let (mut source, mut target) = match request.side == request.writer {
-                    true => (Some(call.source().await?), target.clone().try_lock_owned().ok()),
-                    false => {
-                        let target = call.target().await?;
-                        (source.clone().try_lock_owned().ok(), Some(target))
-                    }
-                };
-                source.iter_mut().for_each(|source| **source = None);
-                target.iter_mut().for_each(|target| **target = None);
-                if request.side == request.writer {
-                    drop(target)
-                } else {
-                    drop(source)
-                }
-                return abort::run(&call, request).await;
+            let Operation { source, target, .. } = &*call.operation;
+            if request.side == request.writer {
+                let mut held = call.source().await?;
+                *held = None;
+                discard_if_idle(target);
+                abort::run(&call, request).await
+            } else {
+                let mut held = call.target().await?;
+                *held = None;
+                discard_if_idle(source);
+                abort::run(&call, request).await
             }
-            let (mut source, mut target) = (call.source().await?, call.target().await?);
-            (*source, *target) = (None, None);
-            abort::run(&call, request).await
         })
         .await
     }

@@ -306,6 +306,7 @@ switchover_calls! {
     fence: Fence(FenceRequest, FenceReply);
     settle: Settle(SettleRequest, SettleReply);
     seal: Seal(SealRequest, SealReply);
+    probe: Probe(ProbeRequest, ProbeReply);
     lead: Lead(LeadRequest, LeadReply);
     follow: Follow(FollowRequest, FollowReply);
     abort: Abort(AbortRequest, AbortReply);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::future::{join_all, try_join};
 use pgleap_proto::handover::UNLOGGED_TABLES;
 use pgleap_proto::traffic::{
-    Blocker, BlockersRequest, FenceRequest, Handover, ObserveReply, ObserveRequest, PauseReply, PauseRequest,
-    Pooler, SchemaChange, SealRequest, SequencePositions, SettleRequest, SlotAt, pooler,
+    Blocker, BlockersRequest, FenceRequest, Handover, PauseReply, PauseRequest, Pooler, ProbeRequest,
+    SchemaChange, SealRequest, SequencePositions, SettleRequest, SlotAt, pooler,
 };
 use pgleap_proto::{Code, Diagnostic};
 use tokio::time::Instant;
@@ -130,10 +130,11 @@ impl Attempt<'_> {
     ) -> Result<(), Failure> {
         let began = Instant::now();
         let (source, target) = (&participants.source, &participants.target);
+        let timeout_ms = agent_timeout_ms(window.until)?;
         let request = SealRequest {
             token: Some(self.token.clone()),
             lsn: lockout.lsn,
-            timeout_ms: agent_timeout_ms(window.until)?,
+            timeout_ms,
             refuse_unlogged_rows: !self
                 .switchover
                 .accepted
@@ -143,15 +144,10 @@ impl Attempt<'_> {
         };
         let (mut client, mut other) = (source.client.clone(), target.client.clone());
         let seal = source.answer(window.until, "confirm that nothing is left to send", client.seal(request));
-        // After the decision only the target can serve clients, and the coordinator needs its agent to open
-        // it. So there must be no decision for an unreachable target. This call runs concurrently with the seal
-        // and costs no extra time.
-        let node = Some(self.topology.leader(self.switchover.to).what.clone());
-        let request =
-            ObserveRequest { operation: self.token.operation.clone(), node, ..ObserveRequest::default() };
-        let there = target.answer(window.until, "report its state", other.observe(request));
-        let (sealed, seen) = try_join(seal, there).await?;
-        check_is_primary(&self.topology.leader(self.switchover.to).what.name, &seen)?;
+        // After the decision only the target can serve clients. Beside the seal, this costs no time.
+        let request = ProbeRequest { token: Some(self.token.clone()), timeout_ms };
+        let probe = target.answer(window.until, "confirm that it is running", other.probe(request));
+        let (sealed, _) = try_join(seal, probe).await?;
         measured.add("seal", began);
         measured.extend("seal", sealed.timings);
         checkpoint("switchover.sealed").await
@@ -272,19 +268,6 @@ fn held_up_by(pooler: &Pooler, reply: &PauseReply) -> String {
         return "transactions did not end".to_owned();
     }
     reply.reason.clone()
-}
-
-/// Fails unless the target still runs as a primary. Its agent's response is at most a few seconds old.
-fn check_is_primary(node: &str, seen: &ObserveReply) -> Result<(), Failure> {
-    let what = match (seen.running, seen.in_recovery) {
-        (true, false) => return Ok(()),
-        (true, true) => "is a standby now",
-        (false, _) => "is no longer running",
-    };
-    Err(Failure::transient(Diagnostic::new(
-        Code::AttemptPrimaryUnavailable,
-        format!("target node \"{node}\" {what}"),
-    )))
 }
 
 /// Milliseconds that an agent gets: a little less than the coordinator waits, so that the agent's own reason

@@ -248,6 +248,7 @@ async fn failure_before_the_decision_aborts_the_attempt() {
         ("fence", 1),
         ("settle", 2),
         ("seal", 1),
+        ("probe", 2),
     ];
     for (call, host) in cases {
         let fixture = Fixture::new().await;
@@ -305,23 +306,6 @@ async fn unmovable_reads_block_the_switchover_unless_accepted() {
     let last = ended(&coordinator).await;
     let traffic = coordinator.operation().traffic.clone();
     assert!(last.decided && (traffic.writer, traffic.reads) == (Side::New, 100), "{last:#?}");
-}
-
-#[tokio::test]
-async fn demoted_target_aborts_the_attempt() {
-    let fixture = Fixture::new().await;
-    let (go, wait) = watch::channel(false);
-    fixture.second.answer("settle", [Answer::Hold(wait)]);
-    let coordinator = ready(&fixture).await;
-    switch(&coordinator, Side::New).await;
-    poll("it comes to the last write", || !named(&calls(&fixture), "settle").is_empty()).await;
-    fixture.second.demote();
-    go.send(true).unwrap();
-    let last = ended(&coordinator).await;
-    let traffic = coordinator.operation().traffic.clone();
-    assert!(!last.decided && last.reason.is(Code::AttemptPrimaryUnavailable), "{last:#?}");
-    assert_eq!((traffic.writer, traffic.count), (Side::Old, 0));
-    assert!(named(&calls(&fixture), "lead").is_empty());
 }
 
 #[tokio::test]

@@ -198,6 +198,14 @@ impl Call {
         Ok(SettleReply { positions: vec![at], ..SettleReply::default() })
     }
 
+    pub(super) async fn probe(self) -> Result<(), Diagnostic> {
+        let held = self.target().await?;
+        let target = held.as_ref().filter(|target| target.token == self.token);
+        self.check_primary(
+            target.ok_or_else(|| expired("the subscriber is not prepared for this attempt"))?.side,
+        )
+    }
+
     pub(super) async fn seal(self, request: &SealRequest) -> Result<(), Diagnostic> {
         let held = self.source().await?;
         let fenced = held.as_ref().filter(|source| source.token == self.token);

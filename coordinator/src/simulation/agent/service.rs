@@ -122,6 +122,7 @@ impl Call {
             SwitchoverCall::Fence(request, reply) => *reply = self.fence(request).await?,
             SwitchoverCall::Settle(request, reply) => *reply = self.settle(request).await?,
             SwitchoverCall::Seal(request, _) => self.seal(request).await?,
+            SwitchoverCall::Probe(..) => self.probe().await?,
             SwitchoverCall::Lead(request, _) => self.lead(request).await?,
             SwitchoverCall::Follow(request, _) => self.follow(request).await?,
             SwitchoverCall::Abort(request, _) => self.abort(request).await?,
