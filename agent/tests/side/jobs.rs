@@ -144,6 +144,21 @@ fn pg_cron_jobs_run_only_on_the_write_owner() {
 }
 
 #[test]
+fn switchover_waits_for_a_job_that_would_be_due_in_the_pause() {
+    scenario("jobs::switchover_waits_for_a_job_that_would_be_due_in_the_pause", async || {
+        let (Some(old), Some(new)) = (with_cron("old", "off"), with_cron("new", "off")) else {
+            return;
+        };
+        let pair = Pair::of(old, new).await;
+        launch(&pair.old, "on");
+        pair.old.until("app", "SELECT date_part('second', clock_timestamp()) BETWEEN 25 AND 55");
+        pair.old.sql("app", "SELECT cron.schedule('* * * * *', $$INSERT INTO t (v) VALUES ('due')$$)");
+        pair.switch(Side::Old).await;
+        assert_eq!(rows(&pair.new), 1);
+    });
+}
+
+#[test]
 fn pg_partman_worker_runs_only_on_the_write_owner() {
     scenario("jobs::pg_partman_worker_runs_only_on_the_write_owner", async || {
         let more = "shared_preload_libraries = 'pg_partman_bgw'\npg_partman_bgw.interval = 1\npg_partman_bgw.role = 'postgres'";

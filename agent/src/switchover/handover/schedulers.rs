@@ -1,6 +1,7 @@
 //! pg_cron and the worker of pg_partman: they launch jobs only on the cluster that accepts writes.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use pgleap_host::fence::{self, schedulers};
@@ -13,8 +14,17 @@ use super::primary::Primary;
 use super::{Notes, Participant};
 use crate::replication::link::Link;
 
+const CRON: &str = "cron.launch_active_jobs";
+/// pg_cron starts the jobs of a minute within this time, and notices within it that it is enabled.
+const LAUNCH_TIME: Duration = Duration::from_secs(2);
+/// Time that is left for the rest of an attempt's preparation.
+const PREPARATION_TIME: Duration = Duration::from_secs(10);
+/// A longer `hold` would leave too little of each minute.
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MINUTE: Duration = Duration::from_secs(60);
+
 /// The settings that start a scheduler, each with the value that stops it.
-const SETTINGS: [(&str, &str); 2] = [("cron.launch_active_jobs", "off"), ("pg_partman_bgw.dbname", "")];
+const SETTINGS: [(&str, &str); 2] = [(CRON, "off"), ("pg_partman_bgw.dbname", "")];
 /// The record from which standbys take these settings, so that they are right after a failover.
 const FOR_STANDBYS: &str = "schedulers";
 
@@ -35,6 +45,10 @@ impl Participant for Schedulers {
         }
         handover.schedulers = current(source.session()?).await?;
         handover.schedulers.retain(|name, value| !SETTINGS.contains(&(name, value.trim())));
+        handover.has_timed_jobs = handover.schedulers.contains_key(CRON) && has_timed_jobs(source).await?;
+        if handover.has_timed_jobs {
+            tokio::time::sleep(until_no_job_is_due(source, PREPARATION_TIME).await?).await;
+        }
         if !handover.schedulers.is_empty() {
             wait_for_jobs(source).await?;
         }
@@ -58,6 +72,12 @@ impl Participant for Schedulers {
         if handover.schedulers.is_empty() {
             return Ok(());
         }
+        if handover.has_timed_jobs && !until_no_job_is_due(source, Duration::ZERO).await?.is_zero() {
+            return Err(StepError::timeout(
+                Code::SourceSchedulerEnabled,
+                "a job of pg_cron could be due in the pause",
+            ));
+        }
         let off = SETTINGS.into_iter().filter(|(name, _)| handover.schedulers.contains_key(*name));
         let (session, limit) = (source.session()?, source.limit());
         set(session, &off.map(|(name, off)| (name.to_owned(), off.to_owned())).collect()).await?;
@@ -75,6 +95,37 @@ impl Participant for Schedulers {
 
     async fn activate(&self, session: &Session, handover: &Handover) -> Result<()> {
         if handover.schedulers.is_empty() { Ok(()) } else { set(session, &handover.schedulers).await }
+    }
+}
+
+/// Whether pg_cron has a job with a time of day. One with an interval of seconds just continues after the pause.
+async fn has_timed_jobs(source: &Primary<'_>) -> Result<bool> {
+    let context = || "could not read the jobs of pg_cron";
+    let home = "SELECT datname::text FROM pg_database WHERE datname = current_setting('cron.database_name')";
+    let Some(home) = source.session()?.query(home, &[]).await.with_context(context)?.pop() else {
+        return Ok(false);
+    };
+    let session = source.connect(home.get(0)).await?;
+    let exists = async |sql| session.execute(sql, &[]).await.with_context(context).map(|rows| rows > 0);
+    Ok(exists("SELECT FROM pg_extension WHERE extname = 'pg_cron'").await?
+        && exists("SELECT FROM cron.job WHERE active AND schedule !~* 'second' LIMIT 1").await?)
+}
+
+/// How long to wait so that a pause that begins after `lead` ends within the minute. pg_cron never runs a job that was
+/// due while it was disabled.
+async fn until_no_job_is_due(source: &Primary<'_>, lead: Duration) -> Result<Duration> {
+    let row = source.session()?.fetch_one("SELECT date_part('second', clock_timestamp())", &[]).await;
+    let second = Duration::from_secs_f64(row.with_context(|| "could not read the server's clock")?.get(0));
+    // A participant's limit is a third of `hold`.
+    let pause = Duration::from_millis(source.options.limit_ms.saturating_mul(3)).min(LONGEST_PAUSE);
+    Ok(wait_at(second, lead + pause))
+}
+
+fn wait_at(second: Duration, needed: Duration) -> Duration {
+    if second + needed + LAUNCH_TIME > MINUTE {
+        (MINUTE + LAUNCH_TIME).saturating_sub(second)
+    } else {
+        LAUNCH_TIME.saturating_sub(second)
     }
 }
 
@@ -121,5 +172,16 @@ async fn wait_for_jobs(source: &Primary<'_>) -> Result<()> {
                 .with_detail(format!("The job runs as {}.", job.describe()))
                 .with_hint("Wait until the job has finished, or terminate it. Then retry the switchover."));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_never_includes_the_start_of_a_minute() {
+        let wait = |second| wait_at(Duration::from_secs(second), Duration::from_secs(20)).as_secs();
+        assert_eq!([0, 1, 2, 38, 39, 59].map(wait), [2, 1, 0, 0, 23, 3]);
     }
 }
