@@ -365,6 +365,8 @@ const REPLAY_ID: &str = ".by_hand VALUES ('";
 enum Cause {
     /// Replicated DDL could not be replayed.
     Replay,
+    /// The worker cannot reach the publisher.
+    Connection,
     MissingColumn,
     MissingTable,
     /// An object on the subscriber rejects the change, and would reject a new copy of the table too.
@@ -380,7 +382,9 @@ enum Cause {
 
 /// Causes with their SQLSTATE. PostgreSQL uses each of these for several errors, and omits it from a text log by
 /// default, so the fragment of the English message tells them apart.
-const CAUSES: [(&str, &str, Cause); 11] = [
+const CAUSES: [(&str, &str, Cause); 13] = [
+    ("08006", "could not connect to the publisher", Cause::Connection),
+    ("08006", "could not receive data from WAL stream", Cause::Connection),
     ("23000", "CONFLICT: remote ", Cause::Schema { fix: FIX_CONFLICT }),
     ("0A000", "row-level security enabled", Cause::Schema { fix: FIX_ROW_SECURITY }),
     ("0A000", "cannot truncate a table referenced in a foreign key", Cause::Schema { fix: FIX_TRUNCATE }),
@@ -421,6 +425,7 @@ impl Cause {
             return *cause;
         }
         let fix = match sqlstate {
+            "08006" => return Cause::Connection,
             "0A000" => "check for forced row-level security, and for a foreign key that prevents a TRUNCATE",
             "23514" => "check for a constraint of the table or of a domain that the publisher does not have",
             "42501" => "check that the table's owner has all privileges on it",
@@ -434,6 +439,7 @@ impl Cause {
 
     fn code(self, subscriber: Side) -> Code {
         match (self, subscriber) {
+            (Cause::Connection, _) => Code::NoApplyWorker,
             (Cause::MissingColumn, _) => Code::ApplyColumnMissing,
             (Cause::MissingTable, _) => Code::ApplyTableMissing,
             (_, Side::New) => Code::ApplyFailed,
@@ -459,7 +465,7 @@ fn failure_hint(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Str
         Cause::Replay => {
             state.error.iter().find_map(|line| line.split_once(REPLAY_RESYNC)).map_or("", |(_, table)| table)
         }
-        Cause::Schema { .. } => "",
+        Cause::Schema { .. } | Cause::Connection => "",
         _ => &state.table,
     };
     let manual = manual_fix(follower, state, cause);
@@ -500,6 +506,12 @@ fn manual_fix(follower: Follower<'_>, state: &ApplyState, cause: Cause) -> Strin
             node.major
         ),
         (Cause::Unknown, None) => format!("fix the cause. {resumes}"),
+        (Cause::Connection, _) => {
+            let (writer, name) = (side.other(), &node.name);
+            return format!(
+                "the {writer} primary, check the server, its log and its disks, and that {name} can log in. {resumes}"
+            );
+        }
     };
     format!("{}, in database \"{}\", {fix}", node.name, state.database)
 }

@@ -77,6 +77,17 @@ fn failing_worker_is_reported_with_the_server_error() {
 }
 
 #[test]
+fn lost_publisher_is_not_blamed_on_the_subscriber() {
+    let found =
+        evaluate(Side::Old, failing(&["ERROR: could not connect to the publisher: Connection refused"]));
+    let [problem] = found.as_slice() else { panic!("{found:?}") };
+    assert!(
+        problem.code == Code::NoApplyWorker && problem.hint.starts_with("On the new primary,"),
+        "{problem:?}"
+    );
+}
+
+#[test]
 fn single_failure_may_be_transient() {
     let once = ApplyState { failures: 1, failing_ms: 900, ..failing(&["ERROR: x"]) };
     assert!(!evaluate(Side::New, once.clone())[0].certain);
