@@ -18,6 +18,11 @@ const TRANSIENT_STATES: [&str; 4] = ["08", "40", "53300", "57"];
 /// Feature not supported, data exception, constraint violation, syntax or access rule, program limit, corruption.
 const PERMANENT_STATES: [&str; 7] = ["0A", "22", "23", "42", "54", "XX001", "XX002"];
 
+/// Whether a statement may succeed later: after a transient error, a lack of resources, or a lock timeout.
+pub fn may_pass(sqlstate: &str) -> bool {
+    TRANSIENT_STATES.iter().chain(&["53", "55P03"]).any(|state| sqlstate.starts_with(state))
+}
+
 impl StepError {
     /// Whether a process, a connection or a lock has failed, rather than the work itself.
     pub fn is_transient(&self) -> bool {

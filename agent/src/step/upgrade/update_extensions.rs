@@ -27,7 +27,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::step::{Output, UpdateExtensions};
 use pgleap_system::context::Context;
 use pgleap_system::error::required;
-use pgleap_system::error::{Code, Result, StepError, WithContext};
+use pgleap_system::error::{Code, Result, StepError, WithContext, retry};
 
 use crate::replication::copy::remote::instance::databases;
 use crate::step::{Probe, Step};
@@ -77,7 +77,8 @@ impl Outdated {
         let obstacle = match begin_update(&session, &self.name, &statement).await {
             Ok(columns) if columns.is_empty() || rows == Rows::ToBeCopied => None,
             Ok(columns) => Some(format!("the update would change these columns: {}", columns.join(", "))),
-            Err(error) => match error.as_db_error().filter(|refusal| !may_pass(refusal.code().code())) {
+            Err(error) => match error.as_db_error().filter(|refusal| !retry::may_pass(refusal.code().code()))
+            {
                 Some(refusal) => Some(format!(
                     "the update fails: {}{}",
                     refusal.message(),
@@ -101,11 +102,6 @@ impl Outdated {
             self.name, self.installed, self.database
         )
     }
-}
-
-/// Whether the same update may succeed later: after a lost connection, a conflict, a lack of resources, or a cancel.
-fn may_pass(sqlstate: &str) -> bool {
-    ["08", "40", "53", "55P03", "57"].iter().any(|class| sqlstate.starts_with(class))
 }
 
 const OUTDATED: &str = concat!(
