@@ -33,6 +33,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         .boxed(".pgleap.node.v1.Node.remote")
+        .field_attribute("Conninfo.pinned", "#[serde(skip_serializing_if = \"Option::is_none\")]")
+        .boxed("Conninfo.pinned")
         .boxed("PgBouncer.member")
         .btree_map(".pgleap.snapshot.v1")
         .compile_fds(descriptors)?;

@@ -4,6 +4,7 @@
 //! [`run`] takes its [`step`] through probe, act and verify (or undo). Steps reach PostgreSQL through [`pgleap_postgres`],
 //! and start long programs through [`pgleap_system::jobs`], which outlive the daemon. [`monitor`] runs its background work.
 
+mod certificates;
 pub mod databases;
 pub mod inspect;
 pub mod monitor;

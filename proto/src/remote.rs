@@ -27,7 +27,7 @@ impl Node {
             passfile: remote.passfile.clone(),
             sslmode: if remote.sslmode == "verify-ca" { "verify-ca" } else { "verify-full" }.to_owned(),
             sslrootcert: remote.sslrootcert.clone(),
-            target_session_attrs: String::new(),
+            ..Conninfo::default()
         })
     }
 }

@@ -224,6 +224,12 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
                         server.archive_failure =
                             failure.unwrap_or_else(|error| Some(error.message.clone())).unwrap_or_default();
                     }
+                    if server.settings.get("ssl").is_some_and(|ssl| ssl == "on") {
+                        facts.unverifiable = match crate::certificates::read(&session).await {
+                            Ok(found) => found.and_then(|chain| chain.err()).unwrap_or_default(),
+                            Err(error) => error.to_string(),
+                        };
+                    }
                     (facts.copy, facts.server) = (copy_facts(node, &server, query).await, Some(server))
                 }
                 Err(error) => {

@@ -89,7 +89,7 @@ impl Monitor {
         };
         let wal = WalGuards::start(&host, Box::new(local_writes));
         if let Some(address) = config.health_listen {
-            let (nodes, wal) = (monitors.clone(), wal.clone());
+            let (nodes, wal, tls) = (monitors.clone(), wal.clone(), tls.clone());
             let metrics = move || metrics::page(&tls, &nodes, &wal);
             let listener = match StandIn::find(&config.state_dir) {
                 Some(stand_in) => stand_in.relieve(address, monitors.clone()).left_future(),
@@ -106,7 +106,7 @@ impl Monitor {
         tasks::fences::start(&host);
         pgleap_host::balancer::start(&host);
         pgleap_host::patroni::takeover_guard::start(&host);
-        crate::replication::continuity::start(&host);
+        crate::replication::continuity::start(&host, tls);
         Ok(Arc::new(Monitor { host, config, monitors, wal, _ended: guard }))
     }
 

@@ -144,6 +144,7 @@ impl Agent for AgentService {
                     ),
                     crate::replication::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
+                    crate::certificates::forget(state_dir, operation),
                     evidence::forget(state_dir, operation),
                     halt_standby::forget(state_dir, operation),
                     definitions::forget(state_dir, operation),

@@ -48,9 +48,12 @@ impl Databases for DatabaseService {
         request: Request<DatabaseRequest>,
     ) -> Result<Response<DatabaseReply>, Status> {
         self.callers.acts(&request, "change the replicated databases").await?;
-        let (request, superseded) = (request.into_inner(), CancellationToken::new());
+        let (mut request, superseded) = (request.into_inner(), CancellationToken::new());
         let operation = request.cluster.as_ref().map(|cluster| cluster.operation.clone()).unwrap_or_default();
         let cx = self.runner.context(&(operation, "database".to_owned()), Default::default(), false);
+        if let Some(login) = &mut request.upstream {
+            crate::certificates::locate(&cx.config.state_dir, &cx.operation, login);
+        }
         let database = Database::new(cx, &request, &self.monitor).map_err(failed)?;
         let _ended = superseded.clone().drop_guard();
         if request.action() != DatabaseAction::Check {

@@ -1,15 +1,16 @@
-//! The service for other agents. It gives access only to what was offered to their hosts.
+//! The service for other agents. It gives access only to what is public, or was offered to their hosts.
 
 use std::sync::Arc;
 
 use pgleap_common::tls::{Peer, Role};
 use pgleap_proto::agent::peer_server::Peer as PeerMethods;
 use pgleap_proto::agent::{
-    GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply, LeadershipRequest,
-    ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply, ResyncRequest,
-    RsyncFrame, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply, SlotPositionsRequest,
-    TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
+    AuthoritiesReply, GlobalsReply, GlobalsRequest, HashRowsReply, HashRowsRequest, LeadershipReply,
+    LeadershipRequest, ManifestEntry, ManifestRequest, OfferedRowsReply, OfferedRowsRequest, ResyncReply,
+    ResyncRequest, RsyncFrame, SchemaSnapshotReply, SchemaSnapshotRequest, SlotPositionsReply,
+    SlotPositionsRequest, TablesReply, TablesRequest, UserMappingsReply, UserMappingsRequest,
 };
+use pgleap_proto::node::Node;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Host, ReplyStream, files, rows};
@@ -99,6 +100,15 @@ impl PeerMethods for PeerService {
     ) -> Result<Response<SchemaSnapshotReply>, Status> {
         let peer = agent(&request, "read schema snapshots")?;
         rows::schema_snapshot(&self.host, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn authorities(&self, request: Request<Node>) -> Result<Response<AuthoritiesReply>, Status> {
+        agent(&request, "read a server's certificate")?;
+        // The caller must not make this agent use the password of a remote node.
+        let node = Node { remote: None, ..request.into_inner() };
+        let pem = crate::certificates::of_server(&node).await;
+        pem.map(|pem| Response::new(AuthoritiesReply { pem }))
+            .map_err(|error| error.into_status(tonic::Code::NotFound))
     }
 
     async fn resync(&self, request: Request<ResyncRequest>) -> Result<Response<ResyncReply>, Status> {

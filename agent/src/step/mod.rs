@@ -2,6 +2,7 @@
 
 pub mod convert;
 mod copy;
+mod pinned;
 pub mod replicate;
 pub mod retire;
 pub mod route;
@@ -50,7 +51,13 @@ pub trait Step: Send + Sync {
 
 /// Returns the step for an action. `None` if the action is empty.
 pub fn of(action: Action) -> Option<Box<dyn Step>> {
-    Some(match action.kind? {
+    let mut kind = action.kind?;
+    let is_pinned = !pinned::logins(&mut kind).is_empty();
+    Some(if is_pinned { Box::new(pinned::PinnedStep::new(kind, of_kind)) } else { of_kind(kind) })
+}
+
+fn of_kind(kind: Kind) -> Box<dyn Step> {
+    match kind {
         Kind::Analyze(params) if params.stage() == pgleap_proto::step::analyze::Stage::Full => {
             Box::new(replicate::analyze::FullAnalyzeStep(params))
         }
@@ -124,7 +131,7 @@ pub fn of(action: Action) -> Option<Box<dyn Step>> {
         Kind::Upgrade(params) => Box::new(upgrade::pg_upgrade::UpgradeStep(params)),
         Kind::Validate(params) => Box::new(replicate::validate::ValidateStep::new(params)),
         Kind::VerifyRelink(params) => Box::new(upgrade::verify_relink::VerifyRelinkStep(params)),
-    })
+    }
 }
 
 /// The `verify` of a step whose probe proves the result.

@@ -94,6 +94,13 @@ impl Peer for Scripted {
         Err(Status::unimplemented(""))
     }
 
+    async fn authorities(
+        &self,
+        _: Request<pgleap_proto::node::Node>,
+    ) -> Result<Response<pgleap_proto::agent::AuthoritiesReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn schema_snapshot(
         &self,
         _: Request<SchemaSnapshotRequest>,

@@ -78,8 +78,9 @@ pub const WARNINGS: &[(&str, &str)] = &[
 pub const HARMS: &[(&str, &str)] = &[
     (
         "apply-privileges",
-        "The owners of the named code can become superusers of a subscriber before version 16. A change for which the table's owner lacks the privilege stops replication",
+        "On a subscriber before version 16, the named code has the privileges of all owners of that database's tables; with 9.6, those of a superuser. On a remote subscriber, a change for which the table's owner lacks the privilege stops replication",
     ),
+    ("certificates", "A man in the middle can read and change the replicated data"),
     ("collations", "Queries may miss rows that sort into another range partition"),
     (
         "event-triggers",
@@ -90,7 +91,7 @@ pub const HARMS: &[(&str, &str)] = &[
         "replica-identity",
         "An UPDATE or DELETE may change another row on the subscriber, and only `validate` finds that",
     ),
-    ("unlogged-references", "`TRUNCATE … CASCADE` of a referenced table stops replication"),
+    ("unlogged-references", "With a remote node, `TRUNCATE` of the referenced tables is refused"),
     ("untested-major", "pgleap has not been tested with that major version"),
 ];
 

@@ -19,6 +19,7 @@ mod releases;
 mod sql_only;
 mod waivers;
 
+pub(crate) use checks::certificates;
 pub use checks::{TABLE, archives_nothing, can_lose_changes, changes_characters, files_needed};
 pub(crate) use cloning::Cloning;
 pub use describe::describe;

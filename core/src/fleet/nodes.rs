@@ -144,6 +144,6 @@ fn conninfo(login: &LoginSpec, address: &str, port: u16) -> Conninfo {
         passfile: login.passfile.clone(),
         sslmode: login.sslmode.clone(),
         sslrootcert: login.sslrootcert.clone(),
-        target_session_attrs: String::new(),
+        ..Conninfo::default()
     }
 }

@@ -39,9 +39,9 @@ pub(super) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
         copy: draft.cluster.copy.clone(),
         node: Some(draft.cluster.new_node(node)),
         seed: Some(draft.cluster.seed(node)),
-        upstream: Some(draft.cluster.rehearse_old(draft.upstream)),
+        upstream: Some(draft.rehearse_old(draft.upstream)),
         primary: (draft.cluster.copy.is_some() && draft.upstream != draft.old_leader)
-            .then(|| draft.cluster.rehearse_old(draft.old_leader)),
+            .then(|| draft.rehearse_old(draft.old_leader)),
         databases: draft.connectable_names(),
         libraries: draft.server.settings.get("shared_preload_libraries").cloned().unwrap_or_default(),
     }))

@@ -155,6 +155,7 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
         new_leader,
         cloning: Cloning::of(view),
         adopts_seed: view.adopts_seed(),
+        pins_certificates: crate::check::certificates::can_be_pinned(view),
         server,
         upstream_server: upstream.server(),
         slots,

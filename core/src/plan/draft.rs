@@ -2,11 +2,12 @@
 
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::{DatabaseFacts, ServerFacts};
-use pgleap_proto::node::{Conninfo, Node, SeedPatroni, TablespaceMap};
+use pgleap_proto::node::{Conninfo, Node, PinnedServer, SeedPatroni, TablespaceMap};
 use pgleap_proto::snapshot::Instances;
 use pgleap_proto::step::{DatabaseSlot, Durability, Moved};
 use pgleap_proto::traffic::{Cluster, Leader, SideDatabase};
 
+use crate::check::certificates::leaves_verification_open;
 use crate::fleet::{ClusterSpec, NewNodeSpec, OldNodeSpec};
 use crate::names::slot_of_node;
 
@@ -40,6 +41,8 @@ pub(super) struct Draft<'a> {
     pub reverse_slots: Vec<DatabaseSlot>,
     /// Every database that accepts connections, including templates.
     pub connectable: Vec<&'a DatabaseFacts>,
+    /// Whether the agents can vouch for the servers' certificates.
+    pub pins_certificates: bool,
     /// Number of parallel jobs.
     pub jobs: u32,
     /// For a snapshot: both clusters, with the source's resource ID and the new version.
@@ -55,13 +58,39 @@ impl Draft<'_> {
         self.cluster.old_node(self.upstream)
     }
 
+    /// Has the connecting agent verify the server, unless the login says how to.
+    pub fn pinned(&self, login: Conninfo, node: Node, agent: &str) -> Conninfo {
+        if !self.pins_certificates || !leaves_verification_open(&login) {
+            return login;
+        }
+        let pinned = Some(Box::new(PinnedServer { node: Some(node), agent: agent.to_owned() }));
+        Conninfo { sslmode: "verify-ca".to_owned(), pinned, ..login }
+    }
+
+    pub fn reach_old(&self, node: &OldNodeSpec) -> Conninfo {
+        self.pinned(self.cluster.reach_old(node), self.cluster.old_node(node), &node.agent)
+    }
+
+    pub fn rehearse_old(&self, node: &OldNodeSpec) -> Conninfo {
+        self.pinned(self.cluster.rehearse_old(node), self.cluster.old_node(node), &node.agent)
+    }
+
+    /// What remains after the operation must not depend on an agent's file, and a Patroni has its own settings.
+    pub fn reach_seed(&self, node: &NewNodeSpec) -> Conninfo {
+        let login = self.cluster.reach_new(node);
+        if !self.cluster.has_separate_seed() || self.cluster.seed_patroni(node).is_some() {
+            return login;
+        }
+        self.pinned(login, self.cluster.seed(node), &node.agent)
+    }
+
     /// How the new cluster's subscriptions connect to the old primary. Since 17 a standby can serve slots, too.
     /// A former primary must not keep serving them after a failover, because it would then be unknown what the
     /// subscriptions have received.
     pub fn publisher(&self) -> Conninfo {
         let primary =
             if PgVersion(self.cluster.old.version).has(Feature::FailoverSlots) { "primary" } else { "" };
-        Conninfo { target_session_attrs: primary.to_owned(), ..self.cluster.reach_old(self.old_leader) }
+        Conninfo { target_session_attrs: primary.to_owned(), ..self.reach_old(self.old_leader) }
     }
 
     /// As [`Draft::publisher`], for reverse replication. The libpq of version 13 cannot ask for a primary.
@@ -72,7 +101,7 @@ impl Draft<'_> {
             target_session_attrs: if is_needed { "primary" } else { "" }.to_owned(),
             // The port that it has whenever it publishes.
             port: if self.cluster.swaps_ports() { self.old_leader.port } else { node.port }.into(),
-            ..self.cluster.reach_back(node)
+            ..self.pinned(self.cluster.reach_back(node), self.cluster.served_node(node), &node.agent)
         }
     }
 
@@ -103,9 +132,9 @@ impl Draft<'_> {
     /// the new primary.
     pub fn upstream_of(&self, node: &NewNodeSpec) -> Conninfo {
         if node.name == self.new_leader.name {
-            self.cluster.reach_old(self.upstream)
+            self.reach_old(self.upstream)
         } else {
-            self.cluster.reach_new(self.new_leader)
+            self.reach_seed(self.new_leader)
         }
     }
 

@@ -3,7 +3,7 @@
 //! belongs to a server rather than its role: physical slots, and the node that a seed was cloned from.
 
 use pgleap_common::quote::{conninfo_value, sh};
-use pgleap_proto::node::{Conninfo, Node};
+use pgleap_proto::node::{Conninfo, Node, PinnedServer};
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::{CatchUp, HaltStandby, StopLeader, Validate};
 use pgleap_proto::traffic::{Cluster, Leader};
@@ -115,6 +115,9 @@ impl Swap<'_> {
         {
             reached.host.clone_from(&to.address);
             reached.port = to.port;
+            if let Some(server) = &mut reached.pinned {
+                **server = PinnedServer { node: Some(to.clone()), agent: self.to.agent.clone() };
+            }
         }
     }
 

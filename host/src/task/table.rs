@@ -69,6 +69,7 @@ pub const WAL_GUARD: Spec = every("wal-guard", 500, ANY);
 pub const TRAILING_SLOTS: Spec =
     Spec { starts_late: true, is_optional: true, ..every("trailing-slots", 5_000, ANY) };
 pub const CONTINUITY: Spec = Spec { is_long: true, ..every("continuity", 500, ANY) };
+pub const CERTIFICATE: Spec = every("certificate", 10_000, ANY);
 pub const EARLY_GUARD: Spec = every("early-guard", 250, ANY);
 pub const REWIND_ACCESS: Spec = every("rewind-access", 2_000, ANY);
 pub const FILES: Spec = every("files", 2_000, ANY);

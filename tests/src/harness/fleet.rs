@@ -309,6 +309,7 @@ impl Fleet {
         let major = |version: &str| version.split(['-', '.']).next().unwrap_or_default().parse();
         Ok(FleetFile {
             waivers: Vec::new(),
+            allows_tls: false,
             new_settings: Vec::new(),
             copy: Vec::new(),
             snapshot: Vec::new(),

@@ -105,6 +105,8 @@ pub struct FleetFile {
     pub seed_bin_dir: String,
     /// Password file of the replication role.
     pub passfile: String,
+    /// Whether the replication login has no `sslmode`. Otherwise it declines TLS.
+    pub allows_tls: bool,
     /// The file with the passwords of a managed old cluster.
     pub role_passwords: Option<String>,
     /// Scope of the Patroni that runs the old cluster, if any.
@@ -168,10 +170,11 @@ impl FleetFile {
             None if !self.snapshot.is_empty() => writeln!(out)?,
             None => writeln!(
                 out,
-                "superuser = {}\nreplication = {{ user = {}, passfile = {}, sslmode = \"disable\" }}\n",
+                "superuser = {}\nreplication = {{ user = {}, passfile = {}{} }}\n",
                 quoted(SUPERUSER),
                 quoted(REPLICATOR),
                 quoted(&self.passfile),
+                if self.allows_tls { "" } else { ", sslmode = \"disable\"" },
             )?,
         }
         if let Some(scope) = &self.scope {

@@ -26,6 +26,7 @@ mod borrow;
 mod by_hand;
 mod cancel;
 mod catalog_writes;
+mod certificates;
 mod changed_poolers;
 mod check_server;
 mod clients;

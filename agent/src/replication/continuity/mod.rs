@@ -38,6 +38,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::{Subscribe, Validate};
 use serde::{Deserialize, Serialize};
@@ -89,10 +90,19 @@ pub fn is_publisher(state_dir: &Path, operation: &str, params: &Validate) -> boo
 }
 
 /// Looks after the subscriptions of all operations on this host.
-pub fn start(host: &Scope) {
-    host.for_each::<Attachment>(|scope| {
+pub fn start(host: &Scope, tls: TlsIdentity) {
+    host.for_each::<Attachment>(move |scope| {
+        let tls = tls.clone();
+        scope.repeat(&table::CERTIFICATE, move |scope| follow_renewal(scope, tls.clone()));
         scope.spawn(&table::CONTINUITY, |scope| Continuity(scope, trail::Trail::default()))
     });
+}
+
+async fn follow_renewal(scope: Scope, tls: TlsIdentity) -> Result<()> {
+    match scope.load::<Attachment>()?.and_then(|record| record.request.publisher) {
+        Some(publisher) => crate::certificates::fetch(&tls, &publisher).await,
+        None => Ok(()),
+    }
 }
 
 /// How soon a round that reads WAL gives way to a restart or a failover.

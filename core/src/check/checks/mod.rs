@@ -16,7 +16,7 @@ mod attribute_options;
 mod authentication;
 mod binaries;
 mod borrowing;
-mod certificates;
+pub(crate) mod certificates;
 mod checksums;
 mod cluster_managers;
 mod collations;

@@ -35,9 +35,8 @@ fn request(draft: &Draft<'_>) -> LogicalCopy {
         node: Some(draft.leader_node()),
         cluster: Some(draft.traffic_cluster()),
         publisher: Some(draft.publisher()),
-        schema_source: (!draft.cluster.old.is_remote()).then(|| draft.cluster.rehearse_old(draft.old_leader)),
-        schema_standby: (draft.upstream != draft.old_leader)
-            .then(|| draft.cluster.rehearse_old(draft.upstream)),
+        schema_source: (!draft.cluster.old.is_remote()).then(|| draft.rehearse_old(draft.old_leader)),
+        schema_standby: (draft.upstream != draft.old_leader).then(|| draft.rehearse_old(draft.upstream)),
         standby: (draft.upstream != draft.old_leader)
             .then(|| Leader { node: Some(draft.upstream_node()), agent: draft.upstream.agent.clone() }),
         templates: draft

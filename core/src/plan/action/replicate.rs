@@ -33,7 +33,7 @@ pub(in crate::plan) fn enable_subscriptions(draft: &Draft<'_>, node: &NewNodeSpe
 pub(in crate::plan) fn catch_up(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::CatchUp(CatchUp {
         node: Some(draft.cluster.served_node(node)),
-        publisher: Some(draft.cluster.reach_old(draft.old_leader)),
+        publisher: Some(draft.reach_old(draft.old_leader)),
         publication: draft.tag.to_owned(),
         subscription: draft.tag.to_owned(),
         slots: draft.slots.clone(),

@@ -33,7 +33,7 @@ pub(in crate::plan) fn clone_seed(draft: &Draft<'_>, node: &NewNodeSpec) -> Acti
         neighbor: draft.neighbor(node).filter(|_| node.borrow.is_none()),
         max_rate: draft.cluster.options.clone_rate,
         source: draft.clone_source(node).map(|source| CloneSource {
-            server: Some(draft.cluster.reach_new(source)),
+            server: Some(draft.reach_seed(source)),
             data_dir: source.seed_dir.clone(),
         }),
         ..CloneNode::default()
