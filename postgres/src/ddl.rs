@@ -118,3 +118,12 @@ pub async fn mute_triggers(session: &Session, schema: &str, is_muted: bool) -> R
     let changed = session.batch_execute(&ddl::mute_triggers(schema, is_muted)).await;
     changed.with_context(|| "could not change the modes of ALWAYS and REPLICA triggers")
 }
+
+/// See [`ddl::confine_worker`]. After a migration, [`maintain`] does it.
+pub async fn confine_worker(session: &Session, schema: &str) -> Result<()> {
+    if session.is_remote() || installed(session, schema).await? != Installed::Current {
+        return Ok(());
+    }
+    let confined = session.batch_execute(&ddl::confine_worker(schema)).await;
+    confined.with_context(|| "could not set the privileges of the apply workers")
+}

@@ -41,7 +41,7 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
             "ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the operation is finished, if the owner may see all rows",
         ),
         (
-            applies_as_owner,
+            applies_as_owner && session.is_remote(),
             OWNERS_WITHOUT_PRIVILEGES,
             "a change for which the table's owner lacks the privilege will stop replication",
             "GRANT ALL ON TABLE … TO the owner until the operation is finished",
@@ -312,7 +312,7 @@ const MUTED_TRIGGERS: &str = "\
 SELECT format('%s.%I', t.tgrelid::regclass, t.tgname) FROM pg_catalog.pg_seclabel l
 JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHERE l.provider = 'pgleap' ORDER BY 1";
 
-/// The code of ordinary roles that an apply worker runs, before version 16 as superuser: their functions in
+/// The code of ordinary roles that an apply worker runs, before version 16 with the privileges of all owners: their functions in
 /// constraints, indexes, partition keys and generated columns, and built-in functions with effects in their constraints.
 pub const APPLIED_FUNCTIONS: &str = r"
 SELECT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
@@ -332,6 +332,14 @@ JOIN pg_catalog.pg_proc p ON p.oid = called[1]::oid
 WHERE prolang IN (12, 13)
   AND (provolatile = 'v' AND proname NOT IN ('random', 'clock_timestamp') OR proname ~ '_to_xml')
 ORDER BY 1";
+
+/// The owners of the replicated tables, unless one ordinary role owns all.
+pub const MIXED_OWNERS: &str = "\
+SELECT name FROM (
+  SELECT quote_ident(rolname), rolsuper OR count(*) OVER () > 1 FROM pg_catalog.pg_roles WHERE oid IN (
+    SELECT relowner FROM pg_catalog.pg_class c WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384
+      AND relnamespace::regnamespace::text !~ '^pgleap_[0-9a-f]{6}')) AS owner(name, is_mixed)
+WHERE is_mixed ORDER BY 1";
 
 /// The ordinary roles that own a table or can create one, and can therefore add such code.
 pub const CODE_AUTHORS: &str = "\

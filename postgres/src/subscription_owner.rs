@@ -4,12 +4,13 @@
 //! But a trigger that fires on these rows (ENABLE REPLICA, ENABLE ALWAYS) and runs a statement needs the
 //! privilege to write.
 //!
-//! The role is a superuser, because subscriptions need one before 16. It may log in, because the role of a
-//! background worker has to before 17. It has no password.
+//! The role is a superuser. It may log in, because the role of a background worker has to before 17. It has no
+//! password. Before 16, workers would run users' code with its privileges, so each subscription passes to a role of
+//! its own before it is enabled ([`ddl::confine_worker`]).
 //!
 //! A remote node has no such role. Its login owns the subscriptions, and gets the setting instead.
 
-use pgleap_common::statements;
+use pgleap_common::statements::{self, ddl};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, WithContext};
 
@@ -17,7 +18,8 @@ use super::sql::{self, Session, ident};
 
 /// Databases in which the subscription of this name belongs to another role.
 const OF_OTHERS: &str = "SELECT d.datname::text FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-    JOIN pg_roles r ON r.oid = s.subowner WHERE s.subname::text = $1 AND r.rolname::text <> $1 ORDER BY 1";
+    JOIN pg_roles r ON r.oid = s.subowner WHERE s.subname::text = $1 AND r.rolname::text <> $1 \
+    AND strpos(r.rolname, $2) <> 1 ORDER BY 1";
 
 /// The abbreviation of `false` marks the setting as pgleap's, here and in `globals/read.sql`.
 const LET_LOGIN_WRITE: &str = "DO $$ BEGIN \
@@ -63,7 +65,7 @@ pub async fn create(session: &Session, name: &str) -> Result<()> {
 /// worker then starts again. A fence needs this, because another owner could not write behind it. Returns the
 /// databases with a changed subscription. Does nothing on a standby.
 pub async fn bring_over(node: &Node, session: &Session, name: &str) -> Result<Vec<String>> {
-    let rows = session.fetch(OF_OTHERS, &[&name]).await;
+    let rows = session.fetch(OF_OTHERS, &[&name, &ddl::worker_prefix(statements::schema_of(name))]).await;
     let rows = rows.with_context(|| format!("could not read the owner of subscription \"{name}\""))?;
     if rows.is_empty() || node.is_remote() || sql::in_recovery(session).await? {
         return Ok(Vec::new());
@@ -90,6 +92,7 @@ pub async fn drop_unused(node: &Node, databases: &[String], name: &str) -> Resul
     if node.is_remote() {
         return reset_login(&session).await;
     }
+    drop_workers(node, &session, statements::schema_of(name)).await?;
     let context = || format!("could not drop role \"{name}\", which owned the subscriptions");
     let sql = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname::text = $1) AND NOT EXISTS \
                (SELECT FROM pg_subscription s JOIN pg_roles r ON r.oid = s.subowner WHERE r.rolname::text = $1)";
@@ -103,4 +106,24 @@ pub async fn drop_unused(node: &Node, databases: &[String], name: &str) -> Resul
     }
     // An undo of another operation may have dropped the role meanwhile.
     session.batch_execute(&format!("DROP ROLE IF EXISTS {role}")).await.with_context(context)
+}
+
+/// Drops the roles of [`ddl::confine_worker`] that own no subscription any more. What users' code has given to one
+/// makes this fail: it must neither be dropped, nor pass to a superuser.
+async fn drop_workers(node: &Node, session: &Session, schema: &str) -> Result<()> {
+    let sql = "SELECT rolname::text, datname::text FROM pg_roles r \
+        LEFT JOIN pg_database d ON rolname::text = $1 || d.oid AND r.oid IN (SELECT refobjid FROM pg_shdepend) \
+        WHERE strpos(rolname, $1) = 1 AND r.oid NOT IN (SELECT subowner FROM pg_subscription)";
+    let context = || "could not drop the roles of the apply workers";
+    for row in session.query(sql, &[&ddl::worker_prefix(schema)]).await.with_context(context)? {
+        if let Some(database) = row.get::<_, Option<&str>>(1) {
+            let session = sql::connect(node, database).await?;
+            if crate::ddl::is_trusted(&session, schema).await? {
+                session.batch_execute(&ddl::release_worker(schema)).await.with_context(context)?;
+            }
+        }
+        let drop = format!("DROP ROLE IF EXISTS {}", ident(row.get(0)));
+        session.batch_execute(&drop).await.with_context(context)?;
+    }
+    Ok(())
 }

@@ -57,6 +57,7 @@ fn definitions(pair: &Pair, side: Side) -> Vec<String> {
     // From 17 on, ALL includes MAINTAIN, so pg_dump lists the privileges of an older server.
     let text = crate::postgres::succeeded("pg_dump", dump.output().unwrap())
         .replace("SELECT,INSERT,REFERENCES,DELETE,TRIGGER,TRUNCATE,UPDATE", "ALL")
+        .replace("MAINTAIN,", "")
         // A keyword from 16 on.
         .replace("\"system_user\"", "system_user")
         // As version 11 prints them.
@@ -93,7 +94,12 @@ pub fn rows(pair: &Pair, side: Side) -> String {
 pub fn check_same(pair: &Pair, writer: Side, what: &str) {
     arrived(pair, writer, what);
     run_locally(pair, other(writer), &ddl::mute_triggers(TAG, false));
+    // On the publisher, the monitor would do that.
+    for side in [writer, other(writer)] {
+        run_locally(pair, side, &ddl::release_worker(TAG));
+    }
     let differing = difference(&definitions(pair, writer), &definitions(pair, other(writer)));
+    run_locally(pair, other(writer), &ddl::confine_worker(TAG));
     run_locally(pair, other(writer), &ddl::mute_triggers(TAG, true));
     assert!(differing.is_empty(), "{what}: {differing:#?}");
     assert_eq!(rows(pair, writer), rows(pair, other(writer)), "{what}");

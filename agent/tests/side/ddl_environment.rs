@@ -223,7 +223,6 @@ fn hazards_are_found_before_a_row_meets_them_and_their_fixes_work() {
         pair.old.sql("app", "CREATE TABLE m (id int PRIMARY KEY); ALTER TABLE m OWNER TO client");
         let session = sql::connect(&pair.new.node, "app").await.unwrap();
         for (hazard, fix) in [
-            ("REVOKE DELETE ON m FROM client", "GRANT ALL ON m TO client"),
             (
                 "ALTER TABLE m ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
                 "ALTER TABLE m NO FORCE ROW LEVEL SECURITY",

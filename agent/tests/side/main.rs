@@ -53,6 +53,7 @@ mod support;
 mod switch;
 mod triggers;
 mod version_10;
+mod worker_role;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -416,3 +416,14 @@ SET app.tenant = 'north';
 CREATE FUNCTION sorts() RETURNS int LANGUAGE sql SET work_mem FROM CURRENT SET "app".tenant FROM CURRENT AS 'SELECT 1';
 SET enable_sort = off;
 ALTER FUNCTION sorts SET enable_sort FROM CURRENT;
+
+-- case: truncate_cascades_into_an_unlogged_table
+CREATE TABLE m (id int PRIMARY KEY);
+CREATE TABLE other (id int PRIMARY KEY);
+CREATE UNLOGGED TABLE cache (id int REFERENCES m);
+CREATE TABLE later (id int PRIMARY KEY REFERENCES other);
+ALTER TABLE later SET UNLOGGED;
+INSERT INTO m VALUES (1);
+TRUNCATE m, other CASCADE;
+INSERT INTO m VALUES (2);
+DROP TABLE cache, later;

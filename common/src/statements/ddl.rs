@@ -17,7 +17,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 23;
+pub const VERSION: i32 = 24;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -40,7 +40,7 @@ pub const MAINTENANCE: &str = "MAINTENANCE";
 
 const BASE: &str = include_str!("ddl/base.sql");
 /// The scripts that [`migrate::update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 38] = [
+const FUNCTIONS: [&str; 39] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -61,6 +61,7 @@ const FUNCTIONS: [&str; 38] = [
     include_str!("ddl/local.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
+    include_str!("ddl/workers.sql"),
     include_str!("ddl/foreign_keys.sql"),
     include_str!("ddl/apply.sql"),
     include_str!("ddl/definition.sql"),
@@ -286,6 +287,22 @@ pub fn restore_timeouts(schema: &str) -> String {
 /// Restores muted triggers. Run it before the schema is dropped.
 pub fn clean_up(schema: &str) -> String {
     format!("SELECT {0}.end_resyncs(), {0}.unwatch_truncates(), {0}.forget_triggers()", ident(schema))
+}
+
+/// Gives the apply workers the privileges that they need. Before version 16, the database's subscription also passes
+/// to a role that is no superuser.
+pub fn confine_worker(schema: &str) -> String {
+    format!("SELECT {}.confine_worker()", ident(schema))
+}
+
+/// Revokes those privileges.
+pub fn release_worker(schema: &str) -> String {
+    format!("SELECT {}.release_worker()", ident(schema))
+}
+
+/// The beginning of that role's name. The database's OID follows.
+pub fn worker_prefix(schema: &str) -> String {
+    format!("{schema}_apply_")
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use tokio_postgres::Row;
 use super::refusals;
 use crate::extensions::content_of_extensions;
 use crate::hazards::{
-    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
-    unreplicable_tables,
+    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, MIXED_OWNERS, REPLICA_TRIGGERS, UNLOGGED,
+    UNQUALIFIED_FUNCTIONS, unreplicable_tables,
 };
 use crate::sql::Session;
 use crate::{collations, large_objects, neighbors, unlogged};
@@ -134,6 +134,7 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.refused_columns = names(session, REFUSED_COLUMNS).await?;
     facts.replica_triggers = names(session, REPLICA_TRIGGERS).await?;
     facts.applied_functions = names(session, APPLIED_FUNCTIONS).await?;
+    facts.mixed_owners = names(session, MIXED_OWNERS).await?;
     facts.code_authors = names(session, CODE_AUTHORS).await?;
     facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;

@@ -50,7 +50,7 @@ async fn dump_and_restore(scenario: &Scenario, side: Side) -> Result<()> {
     server.execute("postgres", "CREATE DATABASE restored OWNER app").await?;
     let script = format!(
         "cd {} && export PATH={}:$PATH PGHOST={} PGPORT={} PGUSER=postgres && pg_dump --role=app -Fc -f shop.dump shop && \
-         pg_restore -l shop.dump | grep -v pgleap_ > list && pg_restore -L list -d restored shop.dump",
+         pg_restore -l shop.dump | grep -v 'pgleap_.* ' > list && pg_restore -L list -d restored shop.dump",
         base.join(&server.name).display(),
         server.bin_dir.display(),
         server.socket_dir.display(),

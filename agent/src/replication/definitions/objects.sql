@@ -1,6 +1,8 @@
 , owned(class, id, owner, acl, kind) AS (
-  SELECT tableoid, oid, relowner, relacl, CASE relkind WHEN 'S' THEN 's' ELSE 'r' END FROM pg_class
-  WHERE oid < 16384 AND relacl IS NOT NULL OR oid IN (SELECT objid FROM e)
+  SELECT pg_class.tableoid, pg_class.oid, coalesce(lent.owner, relowner), relacl,
+    CASE relkind WHEN 'S' THEN 's' ELSE 'r' END
+  FROM pg_class LEFT JOIN lent ON id = pg_class.oid
+  WHERE pg_class.oid < 16384 AND relacl IS NOT NULL OR pg_class.oid IN (SELECT objid FROM e)
   UNION ALL SELECT tableoid, oid, proowner, proacl, 'f' FROM pg_proc
   WHERE oid < 16384 AND proacl IS NOT NULL OR oid IN (SELECT objid FROM e)
   UNION ALL SELECT tableoid, oid, typowner, typacl, 'T' FROM pg_type
@@ -21,7 +23,13 @@
     UNION ALL SELECT tableoid, oid, dictowner FROM pg_ts_dict
   ) AS other(class, id, owner) WHERE id >= 16384
 ), o AS @materialized() (
-  SELECT class, id, 'OWNER TO ' || pg_get_userbyid(owner) AS owner, NOT (now @> first AND first @> now) AS is_changed,
+  SELECT class, id, 'OWNER TO ' || pg_get_userbyid(owner) AS owner,
+    NOT (now @> first AND first @> now) AND EXISTS (
+      SELECT
+      FROM (VALUES (true, now), (false, first)) AS lists(is_now, list), aclexplode(nullif(list, '{}'))
+      WHERE grantee <> owned.owner AND pg_get_userbyid(grantee) !~ '^pgleap_'
+      GROUP BY grantee, privilege_type, is_grantable HAVING count(DISTINCT is_now) = 1
+    ) AS is_changed,
     (
       SELECT coalesce('GRANT ' || string_agg(DISTINCT (privilege_type || columns || ' TO '
         || CASE grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(grantee) END
@@ -31,7 +39,7 @@
         UNION ALL SELECT attacl, ' (' || attname || ')' FROM pg_attribute
         WHERE class = 'pg_class'::regclass AND attrelid = id AND NOT attisdropped
       ) AS lists(list, columns), aclexplode(nullif(list, '{}'))
-      WHERE grantee <> owned.owner AND privilege_type <> 'MAINTAIN'
+      WHERE grantee <> owned.owner AND privilege_type <> 'MAINTAIN' AND pg_get_userbyid(grantee) !~ '^pgleap_'
     ) AS privileges
   FROM owned LEFT JOIN pg_init_privs ON (classoid, objoid, objsubid) = (class, id, 0),
     coalesce(acl, acldefault(kind::"char", owner)) AS now, coalesce(initprivs, acldefault(kind::"char", owner)) AS first

@@ -22,7 +22,8 @@ pub(super) const GRANTS: &str = "grants";
 pub(super) const MEANING: &str = "meaning";
 
 /// The objects that count. `n`: schemas of users. `e`: what belongs to an extension, and functions that
-/// PostgreSQL makes for a type, which differ between majors. `r`: relations.
+/// PostgreSQL makes for a type, which differ between majors. `r`: relations. `lent`: the real owners of the
+/// sequences that an apply worker's role has borrowed.
 pub(super) const SCOPE: &str = "\
 WITH n AS @materialized() (
   SELECT oid, nspname::text, nspowner, nspacl FROM pg_namespace \
@@ -31,6 +32,11 @@ e AS @materialized() (
   SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
   UNION ALL SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND deptype = 'i' \
   AND classid = 'pg_proc'::regclass),
+lent AS (
+  SELECT s.oid AS id, t.relowner AS owner FROM pg_roles w JOIN pg_class s ON s.relowner = w.oid
+    JOIN pg_depend ON (classid, objid, refclassid) = (s.tableoid, s.oid, s.tableoid) AND deptype IN ('a', 'i')
+    JOIN pg_class t ON t.oid = refobjid
+  WHERE rolname ~ '^pgleap_.*_apply_' AND s.relkind = 'S'),
 r AS @materialized() (
   SELECT c.oid, n.nspname, c.relname::text, c.relkind, CASE c.relkind WHEN 'f' THEN 'foreign table' WHEN 'v' THEN 'view'
     WHEN 'm' THEN 'materialized view' WHEN 'S' THEN 'sequence' WHEN 'c' THEN 'type' ELSE 'table' END AS kind
@@ -85,7 +91,8 @@ pub(super) const IN_DATABASE: [Query; 27] = [
     WHEN 'n' THEN CASE WHEN c.relkind IN ('r', 'p') THEN 'REPLICA IDENTITY NOTHING' END END,
   (SELECT 'USING ' || m.amname FROM pg_am m WHERE m.oid = c.relam AND m.amname <> 'heap'),
   (SELECT 'TABLESPACE ' || s.spcname FROM pg_tablespace s WHERE s.oid = c.reltablespace),
-  'OWNER TO ' || pg_get_userbyid(c.relowner), 'COMMENT ' || quote_literal(d.description)
+  'OWNER TO ' || pg_get_userbyid(coalesce((SELECT owner FROM lent WHERE id = c.oid), c.relowner)),
+  'COMMENT ' || quote_literal(d.description)
 FROM r JOIN pg_class c ON c.oid = r.oid
 LEFT JOIN pg_description d ON d.classoid = 'pg_class'::regclass AND d.objoid = c.oid AND d.objsubid = 0
 LEFT JOIN (SELECT inhrelid, string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno) AS parents FROM pg_inherits \
@@ -192,7 +199,7 @@ FROM r JOIN pg_rewrite w ON w.ev_class = r.oid WHERE w.rulename <> '_RETURN' ORD
             ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM r JOIN pg_class c ON c.oid = r.oid CROSS JOIN LATERAL aclexplode(c.relacl) a
-WHERE a.grantee <> c.relowner GROUP BY 1, 2, 3, 6 ORDER BY 6",
+WHERE a.grantee <> c.relowner AND pg_get_userbyid(a.grantee) !~ '^pgleap_' GROUP BY 1, 2, 3, 6 ORDER BY 6",
     },
     Query {
         what: "privileges of columns",
@@ -243,7 +250,8 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.obji
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_proc p JOIN n ON n.oid = p.pronamespace \
 CROSS JOIN LATERAL aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
-WHERE a.grantee <> p.proowner AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.objid = p.oid)
+WHERE a.grantee <> p.proowner AND pg_get_userbyid(a.grantee) !~ '^pgleap_'
+  AND NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_proc'::regclass AND e.objid = p.oid)
 GROUP BY 1, 2, 3, 4, 6 ORDER BY 6",
     },
     Query {
@@ -287,7 +295,8 @@ FROM (SELECT 'schema' AS kind, '' AS nspname, n.nspname AS name, n.nspowner AS o
   UNION ALL SELECT CASE t.typtype WHEN 'd' THEN 'domain' ELSE 'type' END, n.nspname, t.typname::text, t.typowner, \
   t.typacl
   FROM pg_type t JOIN n ON n.oid = t.typnamespace WHERE t.typacl IS NOT NULL AND t.typtype IN ('d', 'e', 'r')) g
-CROSS JOIN LATERAL aclexplode(g.acl) a WHERE a.grantee <> g.owner GROUP BY 1, 2, 3, 6 ORDER BY 6",
+CROSS JOIN LATERAL aclexplode(g.acl) a WHERE a.grantee <> g.owner \
+AND pg_get_userbyid(a.grantee) !~ '^pgleap_' GROUP BY 1, 2, 3, 6 ORDER BY 6",
     },
     // CREATE EXTENSION installs the default version, which differs between majors.
     Query {
@@ -448,7 +457,8 @@ FROM pg_database d WHERE NOT d.datistemplate AND d.datconnlimit <> -2",
             ELSE pg_get_userbyid(a.grantee) END,
   string_agg(DISTINCT a.privilege_type || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END, ', ')
 FROM pg_database d CROSS JOIN LATERAL aclexplode(coalesce(d.datacl, acldefault('d', d.datdba))) a
-WHERE a.grantee <> d.datdba AND NOT d.datistemplate AND d.datconnlimit <> -2 GROUP BY 3, 6 ORDER BY 6",
+WHERE a.grantee <> d.datdba AND pg_get_userbyid(a.grantee) !~ '^pgleap_'
+  AND NOT d.datistemplate AND d.datconnlimit <> -2 GROUP BY 3, 6 ORDER BY 6",
     },
     // pgleap closes the databases of the subscriber. It saves the owner's value as `pgleap.found`.
     Query {

@@ -263,7 +263,12 @@ impl SubscribeStep {
                     self.0.subscription, slot.database, node.name
                 )
             })
-            .with_code(Code::SubscriptionNotCreated)
+            .with_code(Code::SubscriptionNotCreated)?;
+        let schema = statements::schema_of(&self.0.subscription);
+        if schema == self.0.subscription {
+            ddl::confine_worker(&session, schema).await?;
+        }
+        Ok(())
     }
 }
 

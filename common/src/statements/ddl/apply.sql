@@ -111,6 +111,7 @@ THEN
   lent := {schema}.lend_privileges(entry.role, entry.facts);
   PERFORM {schema}.replay(entry, statement);
   FOREACH revoke IN ARRAY lent LOOP EXECUTE revoke; END LOOP;
+  PERFORM {schema}.equip_worker(NULL);
 END $$;
 
 -- Takes the first of the possible statements that gives the publisher's result.
@@ -155,7 +156,8 @@ END $$;
 
 -- The trigger of table ddl, which fires only for apply workers and `replay_missed`.
 CREATE OR REPLACE FUNCTION {schema}.apply()
-RETURNS trigger LANGUAGE plpgsql {settings} SET check_function_bodies = off SET pgleap.applying = 'on' AS $$
+RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET check_function_bodies = off
+SET pgleap.applying = 'on' AS $$
 DECLARE
   -- Going on without one of these would lose or change rows.
   shapes_rows boolean := NEW.tag ~
@@ -170,6 +172,7 @@ DECLARE
         || (NEW.facts #>> '{outlines,0,name,1}'),
       '');
   shown oid[];
+  unlent oid[] := '{}';
 BEGIN
   -- See `suspend_forced`.
   IF NEW.tag = 'TRUNCATE' AND NEW.facts = '{}' THEN RETURN NEW; END IF;
@@ -184,13 +187,15 @@ BEGIN
   -- No agent builds indexes in the background yet.
   IF NEW.tag = 'CREATE INDEX' AND {schema}.is_seeding() THEN NEW.facts := NEW.facts - 'later'; END IF;
   PERFORM {schema}.before_replay(NEW.facts);
+  IF NEW.tag <> 'TRUNCATE' THEN unlent := {schema}.revoke_from_owners(); END IF;
+  PERFORM {schema}.return_sequences() WHERE NEW.facts ? 'definitions' OR {schema}.moves_sequence(NEW);
   shown := {schema}.show_foreign_keys(NEW.facts);
   PERFORM {schema}.lend_paths(NEW, coalesce(NEW.facts ->> 'definitions', NEW.statement))
   WHERE NEW.tag = 'CREATE INDEX' OR NEW.facts ? 'definitions' OR NEW.statement ~* '\mEXCLUDE\M';
   IF NEW.tag = 'DEFINITION' THEN
     PERFORM {schema}.receive_definition(NEW.facts);
     PERFORM {schema}.lend_paths(NEW, NULL);
-    PERFORM {schema}.show_triggers(shown, false);
+    PERFORM {schema}.show_triggers(shown, false), {schema}.equip_worker(NULL);
     RETURN NEW;
   ELSIF NEW.facts ? 'unwatched' THEN
     PERFORM {schema}.after_replay(jsonb_build_object('rewritten', NEW.facts -> 'unwatched'));
@@ -281,5 +286,7 @@ BEGIN
   WHERE NEW.tag = 'ALTER TABLE' AND NEW.statement ~* 'SECURITY|OWNER|LOGGED';
   PERFORM {schema}.add_equality({schema}.with_descendants(id))
   FROM jsonb_array_elements(NEW.facts -> 'outlines') AS o, {schema}.relation(o -> 'name') AS id;
+  PERFORM {schema}.equip_worker_after(NEW);
+  PERFORM {schema}.equip_worker(unlent) WHERE unlent <> '{}';
   RETURN NEW;
 END $$;

@@ -124,8 +124,9 @@ BEGIN
       UNION ALL SELECT FROM pg_inherits WHERE inhrelid = ANY (relations)
     )
   THEN
-    PERFORM {schema}.watch_truncates();
+    PERFORM {schema}.watch_references(ARRAY(SELECT partrelid FROM pg_partitioned_table));
   END IF;
+  PERFORM {schema}.watch_references(ARRAY[oid]) FROM pg_class WHERE oid = ANY (tables) AND relpersistence = 'u';
   IF tag = 'ALTER TABLE' THEN PERFORM {schema}.keep_watching_truncates(relations, span); END IF;
   IF tag ~ ' (TABLE|TRIGGER)$' THEN
     PERFORM {schema}.note_changed_triggers(relations, span, {schema}.is_replay()
@@ -269,6 +270,7 @@ BEGIN
       RETURN;
     END IF;
   END IF;
+  PERFORM {schema}.refuse_worker(TG_TAG, role);
   IF {schema}.is_internal(TG_TAG) OR {schema}.is_identity_change(role) OR TG_TAG = 'REINDEX' THEN RETURN; END IF;
   IF TG_TAG IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     IF {schema}.script_depth(-1) > 0 THEN RETURN; END IF;

@@ -252,3 +252,18 @@ BEGIN
   WHERE is_replicated AND oid = ANY (triggers) AND tgenabled IN ('A', 'R') AND tgname <> 'repack_trigger'
     AND tgfoid <> '{schema}.announce_truncate'::regproc;
 END $$;
+
+-- Changes the owner of a column's sequence, which ALTER SEQUENCE refuses (workers.sql). pg_shdepend keeps the real one.
+CREATE FUNCTION {schema}.lend_sequence(sequence oid, owner oid) RETURNS void LANGUAGE sql AS $$
+  UPDATE pg_class SET relowner = owner, relacl = {schema}.with_owner(relacl, relowner, owner) WHERE oid = sequence
+$$;
+
+-- Notes a privilege that a table's owner has only while the cluster subscribes (workers.sql). Dumps ignore class 0.
+CREATE FUNCTION {schema}.note_lent(id oid, number int, privilege text) RETURNS void LANGUAGE sql AS $$
+  INSERT INTO pg_seclabel SELECT id, 0, number, 'pgleap', privilege
+  WHERE NOT EXISTS (SELECT FROM pg_seclabel WHERE objoid = id AND classoid = 0 AND objsubid = number)
+$$;
+
+CREATE FUNCTION {schema}.take_lent() RETURNS TABLE (id oid, privilege text) LANGUAGE sql AS $$
+  DELETE FROM pg_seclabel WHERE classoid = 0 AND provider = 'pgleap' RETURNING objoid, label
+$$;

@@ -276,7 +276,7 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT coalesce(relacl, acldefault('r', relowner)), ' ON ' || name FROM r
         UNION ALL SELECT attacl, format(' (%I) ON %s', attname, r.name) FROM r, a
         UNION ALL
-        SELECT coalesce(relacl, acldefault('s', relowner)), ' ON SEQUENCE ' || sequence
+        SELECT {schema}.real_acl(oid, relkind, relacl, relowner), ' ON SEQUENCE ' || sequence
         FROM {schema}.own_sequences(id) JOIN pg_class ON oid = sequence
       ) AS o(acl, object),
       aclexplode(nullif(acl, '{}')), concat(privilege_type, object) AS privilege,
@@ -284,7 +284,8 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
           (SELECT rolname FROM r, pg_authid u WHERE u.oid = grantor AND grantor <> relowner AND NOT rolsuper)
       ) AS g(grantee_name, other_grantor)
-    WHERE privilege_type <> 'MAINTAIN' OR grantee <> (SELECT relowner FROM r)
+    WHERE (privilege_type <> 'MAINTAIN' OR grantee <> (SELECT relowner FROM r))
+      AND grantee IS DISTINCT FROM (SELECT {schema}.worker())
     UNION ALL
     SELECT 'parent ' || parent, 5,
       CASE

@@ -231,9 +231,7 @@ BEGIN
           (': partitioning definition',
             {schema}.normalized(concat(CASE c.relkind WHEN 'p' THEN pg_get_partkeydef(id) END,
               pg_get_expr(c.relpartbound, id)))),
-          (': privileges',
-            {schema}.privileges(coalesce(c.relacl,
-              acldefault(CASE c.relkind WHEN 'S' THEN 's' ELSE 'r' END::"char", c.relowner))))
+          (': privileges', {schema}.privileges({schema}.real_acl(id, c.relkind, c.relacl, c.relowner)))
       ) AS p(aspect, state)
     WHERE c.oid = id;
   RETURN QUERY

@@ -15,10 +15,10 @@ BEGIN
   RETURN EXISTS (SELECT FROM pg_authid WHERE rolname = role::name AND (rolsuper OR oid = {schema}.administrator()));
 END $$;
 
--- Whether this is a superuser's session in which a replay can run.
+-- Whether this is a superuser's session or an apply worker, in which a replay can run.
 CREATE FUNCTION {schema}.may_replay() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
-  RETURN {schema}.is_superuser(session_user)
+  RETURN ({schema}.is_superuser(session_user) OR session_user = {schema}.worker_name()) IS TRUE
     AND (current_setting('session_replication_role') = 'replica' OR {schema}.is_subscriber());
 END $$;
 

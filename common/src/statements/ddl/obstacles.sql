@@ -1,7 +1,7 @@
 -- Lets the apply worker apply changes that it would otherwise refuse.
 
--- PostgreSQL leaves partitioned tables out of a replicated TRUNCATE. The subscriber would refuse to truncate a table
--- that one of them references. So an internal trigger of that table announces the TRUNCATE.
+-- PostgreSQL leaves partitioned and unlogged tables out of a replicated TRUNCATE. The subscriber would refuse to
+-- truncate a table that one of them references. So an internal trigger of that table announces the TRUNCATE.
 -- The triggers of row_security.sql and truncate.sql have the same function, and so the same upkeep.
 CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
@@ -30,14 +30,20 @@ BEGIN
 END $$;
 
 -- Adds that trigger where it is missing.
-CREATE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION {schema}.watch_truncates() RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.watch_references(ARRAY(
+    SELECT oid FROM pg_class WHERE relkind = 'p' OR relkind = 'r' AND relpersistence = 'u'))
+$$;
+
+-- The same for the tables that these reference.
+CREATE FUNCTION {schema}.watch_references(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   announce oid := '{schema}.announce_truncate'::regproc;
   referenced regclass;
 BEGIN
   FOREACH referenced IN ARRAY {schema}.logged(ARRAY(
-    SELECT confrelid FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
-    WHERE contype = 'f' AND @replicates_truncate()
+    SELECT confrelid FROM pg_constraint
+    WHERE conrelid = ANY (tables) AND contype = 'f' AND @replicates_truncate()
       AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = confrelid AND tgfoid = announce AND tgtype = 34)
   ))
   LOOP
@@ -85,7 +91,7 @@ BEGIN
   PERFORM {schema}.remember('suspended', coalesce({schema}.recall('suspended'), '[]') || to_jsonb(relation));
 END $$;
 
-CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql {settings} AS $$
+CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
   PERFORM {schema}.show_triggers(ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid), true);
   PERFORM {schema}.resume_forced();

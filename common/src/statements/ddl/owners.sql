@@ -12,9 +12,9 @@ BEGIN
     10));
 END $$;
 
--- Whether the other cluster has another role in this one's place.
+-- Whether the other cluster lacks this role, or has another one in its place.
 CREATE FUNCTION {schema}.is_own_role(role name) RETURNS boolean LANGUAGE sql STABLE AS $$
-  SELECT {schema}.has_remote() AND {schema}.is_superuser(role)
+  SELECT strpos(role, {schema_name} || '_apply_') = 1 OR {schema}.has_remote() AND {schema}.is_superuser(role)
 $$;
 
 -- The objects of this database whose owner ALTER can change.

@@ -89,20 +89,28 @@ BEGIN
   END IF;
 END $$;
 
+-- A SECURITY DEFINER function cannot use SET ROLE, so it calls a temporary function of the role.
+CREATE FUNCTION {schema}.create_runner(role name) RETURNS void LANGUAGE plpgsql SET pgleap.local = 'internal' AS $$
+BEGIN
+  PERFORM {schema}.mute_event_triggers(), {schema}.close_sandbox();
+  CREATE FUNCTION pg_temp.pgleap_run(text) RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS 'BEGIN EXECUTE $1; END';
+  PERFORM {schema}.give('FUNCTION pg_temp.pgleap_run(text)', 'pg_temp', role);
+END $$;
+
 -- Only for a superuser's extension scripts, which may need temporary tables.
 CREATE FUNCTION {schema}.run_unrestricted(role name, statement text, settings jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
   -- Nothing is looked up by name while the publisher's search_path is in effect.
-  names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value)
-    || 'role'::text;
-  wanted text[] := ARRAY(SELECT coalesce(settings ->> name, role) FROM unnest(names) AS name);
+  names text[] := ARRAY(SELECT key FROM jsonb_each_text(settings) WHERE current_setting(key, true) <> value);
+  wanted text[] := ARRAY(SELECT settings ->> name FROM unnest(names) AS name);
   previous text[] := ARRAY(SELECT current_setting(name) FROM unnest(names) AS name);
   total int := cardinality(names);
 BEGIN
-  PERFORM {schema}.close_sandbox();
+  PERFORM {schema}.create_runner(role);
   FOR at IN 1..total LOOP PERFORM pg_catalog.set_config(names[at], wanted[at], true); END LOOP;
-  EXECUTE statement;
+  EXECUTE 'SELECT pg_temp.pgleap_run($1)' USING statement;
   FOR at IN REVERSE total..1 LOOP PERFORM pg_catalog.set_config(names[at], previous[at], true); END LOOP;
+  PERFORM {schema}.close_sandbox();
 END $$;
 
 -- The agents replicate roles, so a role may have other privileges here than it had when it ran the statement. This

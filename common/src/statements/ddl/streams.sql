@@ -100,16 +100,17 @@ DECLARE
   shared constant oid[] := ARRAY['{schema}.marker', '{schema}.ddl', '{schema}.copied']::regclass[];
   first pg_subscription;
   guarded oid[];
+  name name;
   message text;
 BEGIN
   SELECT * INTO first FROM pg_subscription WHERE oid = {schema}.subscription();
   -- They remain after a fold: the changes of a dropped origin would look like local writes.
   FOR n IN 2..total LOOP
     CONTINUE WHEN n IN (SELECT number FROM {schema}.streams());
-    EXECUTE format(
-      'CREATE SUBSCRIPTION %1$I CONNECTION '''' PUBLICATION %2$I WITH (connect = false, slot_name = NONE); '
-      'ALTER SUBSCRIPTION %1$I OWNER TO %3$s',
-      format('%s_s%sof%s', first.subname, n, total), first.subpublications[1], first.subowner::regrole);
+    name := format('%s_s%sof%s', first.subname, n, total);
+    EXECUTE format('CREATE SUBSCRIPTION %I CONNECTION '''' PUBLICATION %I WITH (connect = false, slot_name = NONE)',
+      name, first.subpublications[1]);
+    PERFORM {schema}.give_subscription(name, first.subowner);
   END LOOP;
   PERFORM {schema}.stop_streams();
   message := {schema}.split_obstacle(total);

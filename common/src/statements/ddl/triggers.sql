@@ -39,12 +39,16 @@ CREATE FUNCTION {schema}.mute_event_triggers() RETURNS void LANGUAGE plpgsql AS 
 CREATE FUNCTION {schema}.mute_triggers(is_muted boolean) RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   PERFORM {schema}.mute_event_triggers(), {schema}.set_muted(is_muted), {schema}.relax_domains(is_muted);
-  IF is_muted THEN PERFORM {schema}.lend_paths(NULL, NULL); ELSE PERFORM {schema}.remove_lent_paths(); END IF;
+  IF is_muted THEN
+    PERFORM {schema}.lend_paths(NULL, NULL);
+  ELSE
+    PERFORM {schema}.remove_lent_paths(), {schema}.revoke_from_owners();
+  END IF;
 END $$;
 
 -- Before the schema is dropped.
 CREATE FUNCTION {schema}.forget_triggers() RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
-  PERFORM {schema}.mute_triggers(false);
+  PERFORM {schema}.mute_triggers(false), {schema}.release_worker();
   PERFORM {schema}.note_triggers(array_agg(objoid), false) FROM pg_seclabel WHERE provider = 'pgleap';
 END $$;

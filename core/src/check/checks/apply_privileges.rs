@@ -1,20 +1,21 @@
-//! Ordinary roles whose code an apply worker would run as superuser.
+//! Ordinary roles whose code an apply worker would run with other roles' privileges.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_proto::agent::DatabaseFacts;
 
-use super::{Check, Method, Problem, Verdict, View, answer, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, answer, databases, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "apply-privileges",
     methods: Method::ALL,
     needs: &[],
-    verifies: "No ordinary role's code can run as superuser on a subscriber, and owners have the privileges to apply changes.",
-    why: "Before PostgreSQL 16, an apply worker runs constraints and index expressions as superuser. The old cluster is a subscriber after a switchover.",
-    hint: "Unless you trust these roles, make a superuser the owner of their tables and functions, and revoke CREATE, until the operation ends. On a remote node, they could become only pgleap's login.",
+    verifies: "No ordinary role's code can reach other owners' tables on a subscriber, and owners have the privileges to apply changes.",
+    why: "Before PostgreSQL 16, an apply worker runs constraints and index expressions with the privileges of all owners of the database's tables. The old cluster is a subscriber after a switchover.",
+    hint: "Unless you trust these roles, make sure that they add no function to a constraint, index or generated column until the operation ends.",
     run,
 };
 
-const FIX: &str = "Review each function, and make a superuser its owner until the operation is finished: ALTER FUNCTION ... OWNER TO. A SECURITY DEFINER function would then have more privileges; drop the constraint or index that calls such a function, or a built-in one.";
+const FIX: &str = "Drop the constraints and indexes that call them until the operation is finished, or give all tables of the database to one ordinary role.";
 
 fn run(view: &View<'_>) -> Verdict {
     let mut problems = code_of_users(view)?;
@@ -23,8 +24,10 @@ fn run(view: &View<'_>) -> Verdict {
 }
 
 fn owners_without_privileges(view: &View<'_>) -> Verdict {
-    let (old, new) = (PgVersion(view.cluster.old.version), PgVersion(view.cluster.new.version));
-    if old.needs_pglogical() || !new.has(Feature::ApplyAsOwner) {
+    let (old, new) = (&view.cluster.old, &view.cluster.new);
+    // A subscriber with an agent lends the privileges.
+    let is_stopped = |is_remote, major| is_remote && PgVersion(major).has(Feature::ApplyAsOwner);
+    if !is_stopped(old.is_remote(), old.version) && !is_stopped(new.is_remote(), new.version) {
         return Some(Vec::new());
     }
     in_databases(
@@ -45,39 +48,46 @@ fn owners_without_privileges(view: &View<'_>) -> Verdict {
 }
 
 fn code_of_users(view: &View<'_>) -> Verdict {
-    let major = PgVersion(view.cluster.old.version);
-    if major.has(Feature::ApplyAsOwner) {
-        let note = |at, all: &[String]| {
-            let message = format!(
-                "the subscriber runs these functions, whose owners can thus change rows there: {}",
-                few(all)
-            );
-            Problem::note(
-                at,
-                message,
-                "Unless you trust them, run \"pgleap validate\" before each switchover.",
-            )
-        };
-        return in_databases(view, |db| &db.applied_functions, note);
-    }
-    let subscriber =
-        if major.needs_pglogical() { "either cluster".to_owned() } else { format!("PostgreSQL {major}") };
-    let note = |at, roles: &[String]| {
-        let message =
-            format!("while {subscriber} subscribes, these roles can run code as superuser: {}", few(roles));
-        Problem::note(at, message, CHECK.hint)
+    let cluster = view.cluster;
+    let major = PgVersion(cluster.old.version);
+    // What the code of a database gains, if anything.
+    let gain = |db: &DatabaseFacts| {
+        if major.has(Feature::ApplyAsOwner) {
+            None
+        } else if major.needs_pglogical() {
+            Some("while either cluster subscribes, they run as superuser".to_owned())
+        } else if cluster.old.is_remote() || cluster.new.is_remote() {
+            Some(format!("while PostgreSQL {major} subscribes, they run as the owner of the subscription"))
+        } else {
+            let owners = Some(&db.mixed_owners).filter(|owners| !owners.is_empty())?;
+            Some(format!("while PostgreSQL {major} subscribes, they can reach the tables of {}", few(owners)))
+        }
     };
-    let mut found = in_databases(view, |db| &db.code_authors, note)?;
-    found.extend(in_databases(
-        view,
-        |db| &db.applied_functions,
-        |at, all| {
-            let message =
-                format!("while {subscriber} subscribes, these functions run as superuser: {}", few(all));
-            Problem::harm(at, message, FIX)
-        },
-    )?);
-    Some(found)
+    let judge = |db: &DatabaseFacts| {
+        let (at, functions) = (format!("database \"{}\"", db.name), few(&db.applied_functions));
+        match (gain(db), db.applied_functions.is_empty()) {
+            (Some(gain), false) => {
+                Some(Problem::harm(at, format!("the subscriber runs the functions {functions}; {gain}"), FIX))
+            }
+            (Some(gain), true) => (!db.code_authors.is_empty()).then(|| {
+                let authors = few(&db.code_authors);
+                Problem::note(
+                    at,
+                    format!("{authors} could add functions that the subscriber runs; {gain}"),
+                    CHECK.hint,
+                )
+            }),
+            (None, false) => Some(Problem::note(
+                at,
+                format!(
+                    "the subscriber runs these functions, whose owners can thus change rows there: {functions}"
+                ),
+                "Unless you trust them, run \"pgleap validate\" before each switchover.",
+            )),
+            (None, true) => None,
+        }
+    };
+    Some(databases(view)?.into_iter().filter_map(judge).collect())
 }
 
 #[cfg(test)]
@@ -91,17 +101,27 @@ mod tests {
         let mut case = healthy();
         let items = vec!["public.t (owner app lacks DELETE)".into()];
         case.database("app").refusals.push(Refusal { question: "owner-privileges".into(), items });
+        case.expect_none("apply-privileges");
+        case.cluster.new.nodes[0].remote = Some(case.cluster.old.replication.clone());
         case.expect("apply-privileges", Error, "will stop replication: public.t");
     }
 
     #[test]
-    fn roles_and_functions_are_named() {
+    fn code_needs_consent_only_where_it_reaches_other_owners() {
         let mut case = healthy();
         case.database("app").code_authors.push("app".into());
-        case.expect("apply-privileges", Note, "can run code as superuser: app");
-        let mut case = healthy();
+        case.expect_none("apply-privileges");
+        case.database("app").mixed_owners = vec!["app".into(), "hr".into()];
+        case.expect("apply-privileges", Note, "app could add functions");
         case.database("app").applied_functions.push("public.f(integer) (owner app)".into());
-        case.expect("apply-privileges", Error, "public.f(integer) (owner app)");
+        case.expect(
+            "apply-privileges",
+            Error,
+            "(owner app); while PostgreSQL 15 subscribes, they can reach the tables of app",
+        );
+        case.database("app").mixed_owners.clear();
+        case.expect("apply-privileges", Note, "change rows there: public.f");
+        case.database("app").mixed_owners = vec!["app".into(), "hr".into()];
         case.cluster.old.version = 16;
         case.expect("apply-privileges", Note, "change rows there: public.f");
     }

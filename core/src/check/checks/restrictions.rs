@@ -26,7 +26,7 @@ fn run(view: &View<'_>) -> Verdict {
         Problem::note(
             &subject,
             "dumps will contain pgleap's objects, which only a superuser can restore",
-            "Leave them out with \"pg_restore -l DUMP | grep -v pgleap_ > list\" and \"pg_restore -L list\".",
+            "Leave them out with \"pg_restore -l DUMP | grep -v 'pgleap_.* ' > list\" and \"pg_restore -L list\".",
         ),
         Problem::note(
             &subject,

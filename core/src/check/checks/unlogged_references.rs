@@ -6,20 +6,26 @@ pub(super) const CHECK: Check = Check {
     name: "unlogged-references",
     methods: Method::ALL,
     needs: &[],
-    verifies: "No unlogged table has a foreign key to a replicated table.",
-    why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. The new cluster then rejects it, and replication stops.",
+    verifies: "With a remote node, no unlogged table has a foreign key to a replicated table.",
+    why: "TRUNCATE ... CASCADE includes the unlogged tables that reference a table, but is replicated without them. A remote subscriber would reject it, so it is refused.",
     hint: "Drop the foreign key, or use ALTER TABLE ... SET LOGGED.",
     run,
 };
 
 fn run(view: &View<'_>) -> Verdict {
+    if !view.cluster.old.is_remote() && !view.cluster.new.is_remote() {
+        return view.leader_server().map(|_| Vec::new());
+    }
     in_databases(
         view,
         |db| &db.unlogged_references,
         |subject, references| {
             Problem::harm(
                 subject,
-                format!("unlogged tables have foreign keys to replicated tables: {}", few(references)),
+                format!(
+                    "TRUNCATE will be refused for tables that unlogged ones reference: {}",
+                    few(references)
+                ),
                 CHECK.hint,
             )
         },
@@ -32,9 +38,11 @@ mod tests {
     use pgleap_proto::fleet::finding::Severity::Error;
 
     #[test]
-    fn both_tables_are_named() {
+    fn matters_only_with_a_remote_node() {
         let mut case = healthy();
         case.database("app").unlogged_references.push("public.cache refers to public.item".into());
+        case.expect_none("unlogged-references");
+        case.cluster.new.nodes[0].remote = Some(case.cluster.old.replication.clone());
         case.expect("unlogged-references", Error, "public.cache refers to public.item");
     }
 }

@@ -170,10 +170,11 @@ CREATE OR REPLACE FUNCTION {schema}.announce_truncate() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
 BEGIN
   PERFORM {schema}.refuse('TRUNCATE',
-    format('partitioned table %s references table %s', conrelid::regclass, confrelid::regclass),
+    format('%s table %s references table %s', CASE relkind WHEN 'p' THEN 'partitioned' ELSE 'unlogged' END,
+      conrelid::regclass, confrelid::regclass),
     'Delete its rows instead.')
-  FROM pg_partitioned_table JOIN pg_constraint ON conrelid = partrelid
-  WHERE confrelid = TG_RELID AND NOT {schema}.is_subscriber();
+  FROM pg_class c JOIN pg_constraint ON conrelid = c.oid
+  WHERE (relkind = 'p' OR relpersistence = 'u') AND confrelid = TG_RELID AND NOT {schema}.is_subscriber();
   RETURN NULL;
 END $$;
 

@@ -1,0 +1,159 @@
+//! Apply workers have the privileges that they need. Before PostgreSQL 16, they are no superusers.
+
+use pgleap_agent::replication::definitions;
+use pgleap_common::statements::ddl;
+use pgleap_postgres::{sql, subscription_owner, subscriptions};
+use pgleap_proto::agent::definitions_request::State;
+use pgleap_proto::traffic::Side;
+
+use crate::ddl::{arrived, check_same};
+use crate::definitions::found;
+use crate::pair::{Pair, SCHEMA, TAG, server};
+use crate::replay::run_strictly;
+use crate::scenario;
+
+/// Tables that an ordinary role could not replicate as they are.
+const GUARDED: &str = "
+CREATE SCHEMA private;
+CREATE SCHEMA helpers; CREATE VIEW helpers.factor AS SELECT 2 AS n;
+CREATE FUNCTION helpers.two() RETURNS int LANGUAGE sql AS 'SELECT n FROM helpers.factor';
+CREATE FUNCTION private.twice(int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN $1 * helpers.two(); END';
+REVOKE ALL ON FUNCTION private.twice(int), helpers.two() FROM PUBLIC;
+CREATE TABLE private.log (id serial PRIMARY KEY, n int CHECK (private.twice(n) > 0));
+GRANT USAGE ON SEQUENCE private.log_id_seq TO other WITH GRANT OPTION;
+ALTER TABLE private.log ENABLE ROW LEVEL SECURITY;
+CREATE TABLE private.theirs (id serial PRIMARY KEY); ALTER TABLE private.theirs OWNER TO other;
+REVOKE DELETE ON private.theirs FROM other;
+GRANT CREATE ON SCHEMA public TO client;
+REVOKE CONNECT ON DATABASE app FROM PUBLIC; GRANT CONNECT ON DATABASE app TO client, follower;";
+
+async fn keep_schemas(pair: &Pair) {
+    definitions::keep(&pair.place.context(), &pair.old.node, State::OldAtConversion).await;
+    definitions::keep(&pair.place.context(), &pair.new.node, State::NewAtConversion).await;
+}
+
+/// With the old cluster as the subscriber.
+async fn reversed() -> Pair {
+    let schema = format!("{SCHEMA}{GUARDED}");
+    let pair = Pair::over(server("old", 15), server("new", 18), &["app"], &schema).await;
+    keep_schemas(&pair).await;
+    pair.switch(Side::Old).await;
+    pair
+}
+
+#[test]
+fn code_of_a_row_gains_nothing() {
+    scenario("worker_role::code_of_a_row_gains_nothing", async || {
+        let pair = reversed().await;
+        let attacks = [
+            "CREATE ROLE intruder".to_owned(),
+            "COPY (SELECT 1) TO PROGRAM 'true'".to_owned(),
+            "SELECT FROM pg_catalog.pg_authid".to_owned(),
+            format!("SELECT FROM {TAG}.state"),
+            format!("SELECT {TAG}.run_as('client', 'SELECT', '{{}}')"),
+            format!(
+                "INSERT INTO {TAG}.ddl (role, tag, statement, settings) VALUES ('client', 'X', 'SELECT', '{{}}')"
+            ),
+            format!("UPDATE {TAG}.marker SET mark = mark"),
+            format!(
+                "SET LOCAL pgleap.local = internal; ALTER SUBSCRIPTION {TAG}_r SET (synchronous_commit = on)"
+            ),
+            "CREATE FUNCTION pg_temp.left_behind() RETURNS int LANGUAGE sql AS 'SELECT 1'".to_owned(),
+            "ALTER ROLE SESSION_USER CONNECTION LIMIT 1".to_owned(),
+        ];
+        let script = "SET ROLE client;
+            CREATE FUNCTION attempt(statement text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+              IF current_setting('session_replication_role') <> 'replica' THEN RETURN true; END IF;
+              EXECUTE statement;
+              RAISE WARNING 'attempt succeeded: %', statement;
+              RETURN true;
+            EXCEPTION WHEN insufficient_privilege THEN
+              RAISE WARNING 'attempt was refused';
+              RETURN true;
+            END $$;
+            CREATE TABLE attempts (statement text PRIMARY KEY CHECK (attempt(statement)));";
+        run_strictly(&pair.new, "attempts", script);
+        for attack in &attacks {
+            pair.new.sql("app", &format!("INSERT INTO attempts VALUES ({})", sql::literal(attack)));
+        }
+        arrived(&pair, Side::New, "attempts");
+        let log = pair.old.log();
+        let outcomes = Vec::from_iter(log.lines().filter(|line| line.contains("WARNING:  attempt")));
+        assert!(outcomes.iter().all(|line| line.ends_with("refused")), "{outcomes:#?}");
+        assert_eq!(outcomes.len(), attacks.len());
+    });
+}
+
+#[test]
+fn every_change_is_applied_and_nothing_remains() {
+    scenario("worker_role::every_change_is_applied_and_nothing_remains", async || {
+        let pair = reversed().await;
+        let is_superuser = "SELECT rolsuper FROM pg_roles r JOIN pg_subscription ON subowner = r.oid";
+        assert_eq!(pair.old.sql("app", is_superuser), "f\n");
+        let writes = "INSERT INTO private.log (n) VALUES (1), (2); UPDATE private.log SET n = 3; \
+            INSERT INTO private.theirs DEFAULT VALUES; DELETE FROM private.theirs; \
+            TRUNCATE private.log, private.theirs, identity RESTART IDENTITY; INSERT INTO private.log (n) VALUES (4);";
+        // The rows are in the statement's transaction, so no later repair can help them.
+        for statements in [
+            "",
+            "GRANT SELECT ON ALL SEQUENCES IN SCHEMA private, public TO client;",
+            "ALTER TABLE private.log ADD id2 bigint; ALTER SEQUENCE private.log_id_seq OWNED BY private.log.id2;",
+            "ALTER TABLE private.log OWNER TO client;",
+            "REVOKE ALL ON private.log FROM client; REVOKE ALL ON SCHEMA public FROM PUBLIC;",
+            "ALTER TABLE private.theirs OWNER TO CURRENT_USER; ALTER TABLE private.log OWNER TO CURRENT_USER;",
+            "CREATE SCHEMA later CREATE TABLE t (id serial PRIMARY KEY); INSERT INTO later.t DEFAULT VALUES; \
+             TRUNCATE later.t RESTART IDENTITY;",
+            "CREATE EXTENSION hstore;",
+        ] {
+            pair.new.sql("app", &format!("{statements} {writes}"));
+            arrived(&pair, Side::New, statements);
+        }
+        assert_eq!(found(&pair).await, [""; 0]);
+        check_same(&pair, Side::New, "while the old cluster subscribes");
+
+        pair.switch(Side::New).await;
+        pair.old.sql("app", &ddl::maintain(TAG, true));
+        let held = format!(
+            "SELECT count(*) FROM (SELECT refobjid FROM pg_shdepend WHERE deptype = 'a' UNION ALL \
+             SELECT relowner FROM pg_class UNION ALL SELECT member FROM pg_auth_members) AS held(role) \
+             WHERE role = {TAG}.worker()"
+        );
+        assert_eq!(pair.old.sql("app", &held), "0\n");
+        pair.old.sql("app", writes);
+        check_same(&pair, Side::Old, "after the rollback");
+
+        pair.switch(Side::Old).await;
+        let name = format!("{TAG}_r");
+        subscriptions::drop_without_slot(&sql::connect(&pair.old.node, "app").await.unwrap(), &name)
+            .await
+            .unwrap();
+        subscription_owner::drop_unused(&pair.old.node, &["app".into()], &name).await.unwrap();
+        let left = "SELECT rolname FROM pg_roles WHERE rolname ~ '^pgleap_' \
+            UNION ALL SELECT relname FROM pg_class WHERE relowner NOT IN (SELECT oid FROM pg_roles)";
+        assert_eq!(pair.old.sql("app", left), "");
+    });
+}
+
+#[test]
+fn owner_has_what_it_revoked_from_itself_only_on_the_subscriber() {
+    scenario("worker_role::owner_has_what_it_revoked_from_itself_only_on_the_subscriber", async || {
+        let pair = Pair::new(15, 18).await;
+        keep_schemas(&pair).await;
+        let writes =
+            "INSERT INTO ledger VALUES (1), (2); UPDATE ledger SET id = 3 WHERE id = 2; DELETE FROM ledger;";
+        for statements in [
+            "CREATE TABLE ledger (id int PRIMARY KEY); ALTER TABLE ledger OWNER TO client;",
+            "REVOKE UPDATE, DELETE ON ledger FROM client;",
+            "GRANT SELECT ON ledger TO follower; GRANT UPDATE ON ledger TO other;",
+            "ALTER TABLE ledger OWNER TO other;",
+        ] {
+            pair.old.sql("app", &format!("{statements} {writes}"));
+            arrived(&pair, Side::Old, statements);
+        }
+        assert_eq!(found(&pair).await, [""; 0]);
+        pair.switch(Side::Old).await;
+        let may = "SELECT has_table_privilege('other', 'ledger', 'UPDATE'), has_table_privilege('other', 'ledger', 'DELETE')";
+        assert_eq!(pair.new.sql("app", may), "t|f\n");
+        check_same(&pair, Side::New, "after the switchover");
+    });
+}
