@@ -76,6 +76,53 @@ pub const ROUTINES: [Script; 7] = [
     ),
 ];
 
+/// What once gave a wrong result or stopped replication: a name, what a superuser creates before the start, and a routine.
+pub const HAZARDS: [(&str, &str, &[&str]); 6] = [
+    (
+        "always trigger",
+        "SET ROLE app; CREATE TABLE swarm.orders (id int PRIMARY KEY);
+         CREATE TABLE swarm.payouts (id bigint PRIMARY KEY DEFAULT random() * 1e15);
+         CREATE FUNCTION swarm.pay() RETURNS trigger LANGUAGE plpgsql
+           AS 'BEGIN INSERT INTO swarm.payouts DEFAULT VALUES; RETURN NEW; END';
+         CREATE TRIGGER pay AFTER INSERT ON swarm.orders FOR EACH ROW EXECUTE PROCEDURE swarm.pay();
+         ALTER TABLE swarm.orders ENABLE ALWAYS TRIGGER pay",
+        &["INSERT INTO swarm.orders VALUES (#)"],
+    ),
+    (
+        "superuser's table",
+        "CREATE TABLE swarm.staging (id serial PRIMARY KEY);
+         CREATE FUNCTION swarm.stage() RETURNS void LANGUAGE sql SECURITY DEFINER
+           AS 'TRUNCATE swarm.staging RESTART IDENTITY; INSERT INTO swarm.staging DEFAULT VALUES'",
+        &["SELECT swarm.stage()"],
+    ),
+    (
+        "append only",
+        "CREATE TABLE swarm.audit (id int PRIMARY KEY); ALTER TABLE swarm.audit OWNER TO app;
+         REVOKE DELETE ON swarm.audit FROM app;
+         CREATE FUNCTION swarm.expire() RETURNS void LANGUAGE sql SECURITY DEFINER AS 'DELETE FROM swarm.audit'",
+        &["SELECT swarm.expire(); INSERT INTO swarm.audit VALUES (#)"],
+    ),
+    (
+        "unlogged reference",
+        "SET ROLE app; CREATE TABLE swarm.batch (id int PRIMARY KEY);
+         CREATE UNLOGGED TABLE swarm.scratch (id int REFERENCES swarm.batch)",
+        &["TRUNCATE swarm.batch CASCADE; INSERT INTO swarm.batch VALUES (#)"],
+    ),
+    (
+        "serializable DDL",
+        "",
+        &[
+            "BEGIN ISOLATION LEVEL SERIALIZABLE; CREATE TABLE swarm.serial_# (id int PRIMARY KEY); COMMIT",
+            "DROP TABLE IF EXISTS swarm.serial_@",
+        ],
+    ),
+    (
+        "json argument",
+        "",
+        &["CREATE OR REPLACE FUNCTION swarm.parse(json) RETURNS int LANGUAGE sql SET work_mem FROM CURRENT AS 'SELECT #'"],
+    ),
+];
+
 /// The checks refuse these migrations until the conversion begins.
 pub const REFUSED_EARLY: [&str; 2] = ["row security", "unqualified names"];
 
@@ -193,10 +240,14 @@ impl Client {
 }
 
 impl Application {
-    /// Creates its schema, and runs these routines in turn.
+    /// Creates its schema, and runs these routines and hazards in turn.
     pub async fn start(scenario: &Scenario, routines: &[&str]) -> Result<Application> {
         scenario.fleet.set_threshold("large-table", LARGE_BYTES)?;
         scenario.fleet.old.primary().execute(DATABASE, include_str!("schema.sql")).await?;
+        let hazards = HAZARDS.iter().filter(|(name, ..)| routines.contains(name));
+        for (_, objects, _) in hazards.clone() {
+            scenario.fleet.old.primary().execute(DATABASE, objects).await?;
+        }
         let config = scenario.fleet.pooled(DATABASE).pop().context("no pooler")?;
         let client = Arc::new(Client {
             config,
@@ -205,7 +256,11 @@ impl Application {
             is_suspended: false.into(),
         });
         let scripts = Vec::from_iter(
-            ROUTINES.iter().filter(|(name, _)| routines.contains(name)).map(|(_, script)| *script),
+            ROUTINES
+                .iter()
+                .filter(|(name, _)| routines.contains(name))
+                .map(|(_, script)| *script)
+                .chain(hazards.map(|(.., script)| *script)),
         );
         let stop = CancellationToken::new();
         let (own, stopped) = (client.clone(), stop.clone());

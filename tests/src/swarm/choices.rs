@@ -3,7 +3,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::application::{MIGRATIONS, ROUTINES};
+use super::application::{HAZARDS, MIGRATIONS, ROUTINES};
 use super::faults::Fault;
 use super::maintenance;
 use crate::harness::TrafficOptions;
@@ -66,6 +66,10 @@ impl Choices {
         };
         if seed.is_multiple_of(4) {
             choices.use_managed(if seed.is_multiple_of(8) { Managed::Both } else { Managed::Old }, rng);
+        } else {
+            choices
+                .routines
+                .extend(some(&mut StdRng::seed_from_u64(seed << 32), HAZARDS.map(|(name, ..)| name)));
         }
         // Patroni would drop the consumer's slot, and restarts its servers itself.
         choices.has_cdc &= !choices.has_patroni;

@@ -29,5 +29,11 @@ SELECT string_agg(what, '; ') FROM (
   UNION ALL
   SELECT 'row security of ' || relname FROM pg_class WHERE relname ~ '^secure_' AND relrowsecurity <> relforcerowsecurity
   UNION ALL
+  SELECT 'privileges of ' || relname FROM pg_class
+  WHERE oid = to_regclass('swarm.audit') AND has_table_privilege(relowner, oid, 'DELETE')
+    OR relowner NOT IN (SELECT oid FROM pg_roles)
+  UNION ALL
+  SELECT 'mode of ' || tgname FROM pg_trigger WHERE tgname = 'pay' AND tgenabled <> 'A'
+  UNION ALL
   SELECT 'label ' || label FROM pg_seclabel
 ) AS found(what)

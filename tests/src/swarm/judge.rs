@@ -27,7 +27,7 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
             .base
             .run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions", "--quote-all-identifiers"])
             .await?;
-        let mut lines = lines(&dump);
+        let mut lines = lines(&with_real_owners(&dump, &server.superuser));
         if scenario.fleet.file.old_version < 14 {
             describe_public_schemas(server, &mut lines).await?;
         }
@@ -45,6 +45,20 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
     );
     ensure!(differing.is_empty(), "the dumps differ:\n{}", differing.join("\n"));
     Ok(())
+}
+
+/// Before version 16, a subscriber lends a superuser's sequences to the role of its apply workers.
+pub fn with_real_owners(dump: &str, superuser: &str) -> String {
+    let real = |line: &str| match line.rsplit_once("pgleap_") {
+        Some((before, role)) if before.ends_with("Owner: ") && role.contains("_apply_") => {
+            format!("{before}{superuser}\n")
+        }
+        Some((before, role)) if before.contains(" OWNER TO ") && role.contains("_apply_") => {
+            format!("{before}{superuser}{}\n", role.trim_start_matches(|c: char| c != '"' && c != ';'))
+        }
+        _ => format!("{line}\n"),
+    };
+    dump.lines().map(real).collect()
 }
 
 /// Omits the provider's objects, the fence, the grants to a role's creator, and the salts of supplied passwords.
@@ -75,6 +89,8 @@ async fn describe_public_schemas(server: &Server, lines: &mut Vec<String>) -> Re
 
 /// Each line with its database and object, without pgleap's objects and what the major versions print differently.
 fn lines(dump: &str) -> Vec<String> {
+    // A keyword from 16 on.
+    let dump = dump.replace("\"json\"", "json");
     let mut all = Vec::new();
     let (mut database, mut object) = ("", "");
     let mut lines = dump.lines();
@@ -106,7 +122,16 @@ fn lines(dump: &str) -> Vec<String> {
             .iter()
             .any(|start| line.starts_with(start));
         // The subscriber relaxes this constraint. `integrity.sql` checks it afterwards.
-        if is_own || is_noise || line.trim_start().starts_with("ADD CONSTRAINT \"amount_") {
+        // It also lends its owner the privileges on this table, which the versions print differently too, and mutes
+        // this trigger.
+        let is_lent = object.starts_with("TABLE \"audit\"; Type: ACL");
+        let is_muted = line.ends_with("ENABLE ALWAYS TRIGGER \"pay\";");
+        if is_own
+            || is_noise
+            || is_lent
+            || is_muted
+            || line.trim_start().starts_with("ADD CONSTRAINT \"amount_")
+        {
             continue;
         }
         // From 16 on, memberships have options, and views do not qualify the columns of their only table.

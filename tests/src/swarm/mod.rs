@@ -136,7 +136,13 @@ impl Run {
         {
             holds.push(fleet.hold_phase(phase).await?);
         }
-        self.scenario.start().await?;
+        // Managed servers, and a minor release that can lose changes, always have warnings.
+        let has_warnings = self.choices.managed.is_some() || self.choices.versions.0 == "17-older";
+        if has_warnings {
+            self.scenario.start().await?;
+        } else {
+            fleet.pgleap_ok(&["start", &fleet.name]).await?;
+        }
         while !holds.is_empty() {
             let fleet = &self.scenario.fleet;
             let held = || {
