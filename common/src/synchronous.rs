@@ -9,6 +9,17 @@ pub fn required(names: &str) -> usize {
     number.unwrap_or(usize::from(!names.is_empty()))
 }
 
+/// The names in `ANY 1 (a, "b")`, `FIRST 2 (a)`, `a, b` or `*`. The result also contains keywords and numbers.
+pub fn words(names: &str) -> Vec<&str> {
+    let separator = |c: char| c.is_whitespace() || matches!(c, ',' | '(' | ')');
+    names.split(separator).map(|word| word.trim_matches('"')).filter(|word| !word.is_empty()).collect()
+}
+
+/// Whether any receiver counts as a standby, also a subscription.
+pub fn matches_any(names: &str) -> bool {
+    words(names).contains(&"*")
+}
+
 /// The setting that makes commits wait for any `number` of these standbys.
 pub fn any_of(number: u32, names: &[String]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("\"{}\"", name.replace('"', "\"\""))).collect();

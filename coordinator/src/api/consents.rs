@@ -134,7 +134,18 @@ pub(super) fn safeguards(source: &ServerFacts, target: &ServerFacts) -> Vec<Bloc
             .then(|| format!("{}; see its server log", target.archive_failure));
         blocker(error, Some(NO_ARCHIVE), Vec::from_iter(failure))
     });
-    standby.into_iter().chain(archive).chain(missing_quorum(target)).collect()
+    let any = counts_subscriptions(target).then(|| {
+        let error =
+            Diagnostic::new(Code::TargetLessDurable, "synchronous_standby_names of the other cluster has *")
+                .with_detail("Reverse replication would confirm commits that no standby has.")
+                .with_hint("Replace * by the names of its standbys, and reload.");
+        blocker(error, Some(NO_SYNCHRONOUS_STANDBY), Vec::new())
+    });
+    standby.into_iter().chain(archive).chain(missing_quorum(target)).chain(any).collect()
+}
+
+fn counts_subscriptions(server: &ServerFacts) -> bool {
+    synchronous::matches_any(setting(server, "synchronous_standby_names"))
 }
 
 fn missing_quorum(target: &ServerFacts) -> Option<Blocker> {
@@ -166,7 +177,12 @@ pub(super) fn lost_safeguards(writer: &ServerFacts, other: &ServerFacts) -> Vec<
          point-in-time recovery"
             .to_owned()
     });
-    standby.into_iter().chain(archive).collect()
+    let any = counts_subscriptions(writer).then(|| {
+        "replace * in synchronous_standby_names of the cluster that accepts writes: the subscriber confirms commits \
+         that no standby has"
+            .to_owned()
+    });
+    standby.into_iter().chain(archive).chain(any).collect()
 }
 
 /// The value of `synchronous_standby_names` on `has`, if `lacks` has none.
@@ -228,7 +244,8 @@ mod tests {
             };
             safeguards(&target, &target).into_iter().flat_map(|one| one.accept).collect::<Vec<_>>()
         };
-        assert_eq!(needed("*", &[]), [NO_QUORUM]);
+        assert_eq!(needed("a", &[]), [NO_QUORUM]);
+        assert_eq!(needed("ANY 1 (*)", &["quorum"]), [NO_SYNCHRONOUS_STANDBY]);
         assert_eq!(needed("ANY 2 (a, b)", &["quorum", "potential", "async"]), [NO_QUORUM]);
         assert!(needed("ANY 2 (a, b, c)", &["quorum", "quorum"]).is_empty());
         assert!(needed("a, b", &["sync"]).is_empty() && needed("", &[]).is_empty());

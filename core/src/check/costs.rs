@@ -91,6 +91,10 @@ pub const HARMS: &[(&str, &str)] = &[
         "replica-identity",
         "An UPDATE or DELETE may change another row on the subscriber, and only `validate` finds that",
     ),
+    (
+        "synchronous",
+        "While Patroni in strict mode has no synchronous standby, commits succeed when the subscriber has them",
+    ),
     ("unlogged-references", "With a remote node, `TRUNCATE` of the referenced tables is refused"),
     ("untested-major", "pgleap has not been tested with that major version"),
 ];
