@@ -134,6 +134,66 @@ fn every_change_is_applied_and_nothing_remains() {
     });
 }
 
+/// Each has a table `m` whose rows call code that the worker's role could not run as it is.
+const CODE: [&str; 6] = [
+    "CREATE SEQUENCE s;
+     CREATE FUNCTION fits(int) RETURNS bool LANGUAGE sql AS 'SELECT last_value > 0 FROM {0}.s';
+     CREATE TABLE m (id int PRIMARY KEY CHECK (fits(id)))",
+    "CREATE FUNCTION f() RETURNS int LANGUAGE sql SECURITY DEFINER AS 'SELECT 1'; CREATE VIEW v AS SELECT f();
+     CREATE FUNCTION fits(int) RETURNS bool LANGUAGE sql AS 'SELECT f > 0 FROM {0}.v';
+     CREATE TABLE m (id int PRIMARY KEY CHECK (fits(id)))",
+    "CREATE VIEW v AS SELECT 1; CREATE FUNCTION fits(int) RETURNS bool LANGUAGE sql RETURN EXISTS (TABLE v);
+     CREATE TABLE m (id int PRIMARY KEY CHECK (fits(id)))",
+    "CREATE FUNCTION fits(int) RETURNS bool LANGUAGE sql AS 'SELECT true';
+     CREATE TABLE m (id int PRIMARY KEY CHECK (fits(id))); ALTER TABLE m OWNER TO client",
+    "CREATE FUNCTION fits(int) RETURNS bool LANGUAGE sql AS 'SELECT true'; CREATE DOMAIN d AS int CHECK (fits(VALUE));
+     ALTER FUNCTION fits(int) OWNER TO follower; ALTER DOMAIN d OWNER TO follower; CREATE TABLE m (id d PRIMARY KEY)",
+    "CREATE SCHEMA lib AUTHORIZATION follower; CREATE FUNCTION lib.g() RETURNS bool LANGUAGE sql AS 'SELECT true';
+     CREATE FUNCTION fits(int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN lib.g(); END';
+     ALTER FUNCTION fits(int) OWNER TO follower; CREATE TABLE m (id int PRIMARY KEY CHECK (fits(id)))",
+];
+
+#[test]
+fn code_gets_its_privileges_and_no_others() {
+    scenario("worker_role::code_gets_its_privileges_and_no_others", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.switch(Side::Old).await;
+        let has_sql_bodies = pair.old.node.major >= 14;
+        for (number, code) in
+            CODE.iter().enumerate().filter(|(_, code)| has_sql_bodies || !code.contains("sql RETURN"))
+        {
+            let code = code.replace("{0}", &format!("case_{number}"));
+            let script = format!(
+                "CREATE SCHEMA case_{number}; SET search_path = case_{number}; {code}; \
+                 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA case_{number} FROM PUBLIC; INSERT INTO m VALUES (1)"
+            );
+            pair.new.sql("app", &script);
+            arrived(&pair, Side::New, &code);
+        }
+        // The second function has the name of a word in a superuser's function.
+        let bait = "CREATE FUNCTION promote() RETURNS bool LANGUAGE sql SECURITY DEFINER AS 'SELECT true'; \
+            REVOKE ALL ON FUNCTION promote() FROM PUBLIC; CREATE SCHEMA own AUTHORIZATION client; SET ROLE client; \
+            CREATE FUNCTION own.last_value() RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN public.promote(); END'; \
+            CREATE TABLE own.m (id int PRIMARY KEY CHECK (own.last_value()))";
+        pair.new.sql("app", bait);
+        arrived(&pair, Side::New, "the bait");
+        let may = format!("SELECT has_function_privilege({TAG}.worker(), 'promote()', 'EXECUTE')");
+        assert_eq!(pair.old.sql("app", &may), "f\n");
+    });
+}
+
+#[test]
+fn sequence_returns_to_a_predefined_role() {
+    scenario("worker_role::sequence_returns_to_a_predefined_role", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "ALTER TABLE t OWNER TO pg_database_owner");
+        pair.switch(Side::Old).await;
+        pair.old.sql("app", &format!("SET transaction_read_only = off; {}", ddl::release_worker(TAG)));
+        let owner = "SELECT relowner::regrole FROM pg_class WHERE relname = 't_id_seq'";
+        assert_eq!(pair.old.sql("app", owner), "pg_database_owner\n");
+    });
+}
+
 #[test]
 fn owner_has_what_it_revoked_from_itself_only_on_the_subscriber() {
     scenario("worker_role::owner_has_what_it_revoked_from_itself_only_on_the_subscriber", async || {

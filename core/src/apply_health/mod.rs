@@ -389,7 +389,7 @@ const CAUSES: [(&str, &str, Cause); 13] = [
     ("0A000", "row-level security enabled", Cause::Schema { fix: FIX_ROW_SECURITY }),
     ("0A000", "cannot truncate a table referenced in a foreign key", Cause::Schema { fix: FIX_TRUNCATE }),
     ("23514", "value for domain", Cause::Schema { fix: FIX_DOMAIN }),
-    ("42501", "permission denied for table", Cause::Schema { fix: FIX_PRIVILEGES }),
+    ("42501", "permission denied for ", Cause::Schema { fix: FIX_PRIVILEGES }),
     ("42883", "could not identify an equality operator", Cause::Schema { fix: FIX_KEY }),
     ("55000", "missing replicated column", Cause::MissingColumn),
     ("55000", "\" does not exist", Cause::MissingTable),
@@ -404,7 +404,8 @@ const FIX_ROW_SECURITY: &str = "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY,
      before a switchover, run NO FORCE and FORCE in one transaction on the publisher";
 const FIX_TRUNCATE: &str = "drop the foreign key, and add it again when the TRUNCATE has been applied";
 const FIX_DOMAIN: &str = "drop the constraint of the domain, and add it again before the switchover";
-const FIX_PRIVILEGES: &str = "grant the table's owner all privileges on it";
+const FIX_PRIVILEGES: &str =
+    "grant that privilege to the table's owner, or before PostgreSQL 16 to the owner of the subscription";
 const FIX_PATH: &str = "run ALTER FUNCTION … SET search_path for the function that uses this name, and then on the publisher too";
 const FIX_KEY: &str =
     "add a primary key to the table (or add one on the publisher, and run \"pgleap resync\" for the table)";
@@ -428,7 +429,9 @@ impl Cause {
             "08006" => return Cause::Connection,
             "0A000" => "check for forced row-level security, and for a foreign key that prevents a TRUNCATE",
             "23514" => "check for a constraint of the table or of a domain that the publisher does not have",
-            "42501" => "check that the table's owner has all privileges on it",
+            "42501" => {
+                "check the privileges of the table's owner, or before PostgreSQL 16 of the subscription's"
+            }
             "42883" => "add a primary key if the table has a column without an equality operator",
             "42P01" => return Cause::Schema { fix: FIX_PATH },
             "55000" => "check that the table exists and has all columns of the publisher's table",

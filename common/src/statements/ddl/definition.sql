@@ -276,7 +276,7 @@ LANGUAGE sql STABLE {portable} AS $$
         SELECT coalesce(relacl, acldefault('r', relowner)), ' ON ' || name FROM r
         UNION ALL SELECT attacl, format(' (%I) ON %s', attname, r.name) FROM r, a
         UNION ALL
-        SELECT {schema}.real_acl(oid, relkind, relacl, relowner), ' ON SEQUENCE ' || sequence
+        SELECT {schema}.real_acl(sequence, relkind, relacl, relowner), ' ON SEQUENCE ' || sequence
         FROM {schema}.own_sequences(id) JOIN pg_class ON oid = sequence
       ) AS o(acl, object),
       aclexplode(nullif(acl, '{}')), concat(privilege_type, object) AS privilege,

@@ -1,59 +1,63 @@
 -- A function in an index, a constraint or a generated column may read other tables, even if it is declared immutable.
 -- This finds those tables, so that they get their rows first.
 
--- The relations that a function, an operator, an operator class or a domain may read. PostgreSQL records no
--- dependencies for a function's text, so each word counts as a name in any schema. 0 stands for any relation.
+-- The objects that this one may use when it is evaluated. PostgreSQL records no dependencies for a function's text, so
+-- each word counts as a name in any schema. Relation 0 stands for any.
+CREATE FUNCTION {schema}.objects_used(class oid, id oid) RETURNS TABLE (used_class oid, used oid)
+LANGUAGE sql STABLE AS $$
+  SELECT next.*
+  FROM (SELECT) AS one
+    LEFT JOIN pg_proc p ON class = p.tableoid AND p.oid = id,
+    LATERAL (
+      -- Languages 12 and 13 are internal and C. An extension's C function may read the extension's tables.
+      SELECT refclassid, refobjid FROM pg_depend
+      WHERE (classid, objid) = (class, id)
+        AND class <> 'pg_class'::regclass AND refclassid <> 'pg_language'::regclass
+        AND (class <> 'pg_type'::regclass OR refclassid = class)
+        AND (refclassid <> 'pg_extension'::regclass OR prolang = 13)
+      UNION ALL
+      SELECT classid, objid FROM pg_depend
+      WHERE class = 'pg_extension'::regclass AND (refclassid, refobjid) = (class, id)
+        AND (classid = 'pg_class'::regclass) IS TRUE
+      UNION ALL SELECT tableoid, oid FROM pg_constraint WHERE class = 'pg_type'::regclass AND contypid = id
+      UNION ALL
+      SELECT f.tableoid, f.oid FROM pg_amproc JOIN pg_proc f ON f.oid = amproc
+      WHERE class = 'pg_opfamily'::regclass AND amprocfamily = id AND f.prolang > 13
+      UNION ALL SELECT class, inhrelid FROM pg_inherits WHERE class = 'pg_class'::regclass AND inhparent = id
+      UNION ALL
+      SELECT w.tableoid, w.oid FROM pg_rewrite w JOIN pg_class v ON v.oid = ev_class
+      WHERE class = 'pg_class'::regclass AND ev_class = id AND relkind = 'v'
+      UNION ALL
+      SELECT named.tableoid, named.oid
+      FROM (
+          SELECT DISTINCT {schema}.unquoted(m[1])
+          FROM unnest(ARRAY['(?:"[^"]*")+', '\w+', '(?:[\w$]|[^[:ascii:]])+', '[-+*/<>=~!@#%^&|`?]+']) AS pattern,
+            regexp_matches(prosrc, pattern, 'g') AS m
+          WHERE prolang > 13
+        ) AS words(word),
+        LATERAL (
+          SELECT tableoid, oid, relnamespace FROM pg_class WHERE relname = word
+          UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc WHERE proname = word
+          UNION ALL
+          SELECT f.tableoid, f.oid, oprnamespace FROM pg_operator JOIN pg_proc f ON f.oid = oprcode
+          WHERE oprname = word AND f.prolang > 13
+          OFFSET 0
+        ) AS named
+      WHERE named.oid >= 16384 AND {schema}.is_replicated(relnamespace::regnamespace::text)
+      UNION ALL
+      SELECT 'pg_class'::regclass::oid, 0
+      WHERE prolang > 13 AND prosrc ~* '\m(execute\M|spi_|plpy\M|plv8\M|ts_stat\M|U&")|_to_xml'
+        OR prolang = 13 AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (class, id, 'e'))
+      OFFSET 0
+    ) AS next
+$$;
+
+-- The relations that a function, an operator, an operator class or a domain may read.
 CREATE FUNCTION {schema}.relations_read(of_class oid, object oid) RETURNS oid[] LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN ARRAY(
     WITH RECURSIVE used(class, id) AS (
-      SELECT of_class, object
-      UNION
-      SELECT next.*
-      FROM used
-        LEFT JOIN pg_proc p ON class = p.tableoid AND p.oid = id,
-        LATERAL (
-          -- Languages 12 and 13 are internal and C. An extension's C function may read the extension's tables.
-          SELECT refclassid, refobjid FROM pg_depend
-          WHERE (classid, objid) = (class, id)
-            AND class <> 'pg_class'::regclass AND refclassid <> 'pg_language'::regclass
-            AND (class <> 'pg_type'::regclass OR refclassid = class)
-            AND (refclassid <> 'pg_extension'::regclass OR prolang = 13)
-          UNION ALL
-          SELECT classid, objid FROM pg_depend
-          WHERE class = 'pg_extension'::regclass AND (refclassid, refobjid) = (class, id)
-            AND (classid = 'pg_class'::regclass) IS TRUE
-          UNION ALL SELECT tableoid, oid FROM pg_constraint WHERE class = 'pg_type'::regclass AND contypid = id
-          UNION ALL
-          SELECT f.tableoid, f.oid FROM pg_amproc JOIN pg_proc f ON f.oid = amproc
-          WHERE class = 'pg_opfamily'::regclass AND amprocfamily = id AND f.prolang > 13
-          UNION ALL SELECT class, inhrelid FROM pg_inherits WHERE class = 'pg_class'::regclass AND inhparent = id
-          UNION ALL
-          SELECT w.tableoid, w.oid FROM pg_rewrite w JOIN pg_class v ON v.oid = ev_class
-          WHERE class = 'pg_class'::regclass AND ev_class = id AND relkind = 'v'
-          UNION ALL
-          SELECT named.tableoid, named.oid
-          FROM (
-              SELECT DISTINCT {schema}.unquoted(m[1])
-              FROM unnest(ARRAY['(?:"[^"]*")+', '\w+', '(?:[\w$]|[^[:ascii:]])+', '[-+*/<>=~!@#%^&|`?]+']) AS pattern,
-                regexp_matches(prosrc, pattern, 'g') AS m
-              WHERE prolang > 13
-            ) AS words(word),
-            LATERAL (
-              SELECT tableoid, oid, relnamespace FROM pg_class WHERE relname = word
-              UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc WHERE proname = word
-              UNION ALL
-              SELECT f.tableoid, f.oid, oprnamespace FROM pg_operator JOIN pg_proc f ON f.oid = oprcode
-              WHERE oprname = word AND f.prolang > 13
-              OFFSET 0
-            ) AS named
-          WHERE named.oid >= 16384 AND {schema}.is_replicated(relnamespace::regnamespace::text)
-          UNION ALL
-          SELECT 'pg_class'::regclass::oid, 0
-          WHERE prolang > 13 AND prosrc ~* '\m(execute\M|spi_|plpy\M|plv8\M|ts_stat\M|U&")|_to_xml'
-            OR prolang = 13 AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (class, id, 'e'))
-          OFFSET 0
-        ) AS next
+      SELECT of_class, object UNION SELECT next.* FROM used, {schema}.objects_used(class, id) AS next
     )
     SELECT id FROM used WHERE class = 'pg_class'::regclass
   );

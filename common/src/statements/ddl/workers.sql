@@ -58,8 +58,14 @@ BEGIN
   RETURN {schema}.with_owner(acl, owner, {schema}.real_owner(id));
 END $$;
 
+-- That of its table, unless an operator has detached it meanwhile.
 CREATE FUNCTION {schema}.real_owner(sequence oid) RETURNS oid LANGUAGE sql STABLE AS $$
-  SELECT oid FROM pg_authid WHERE rolname = {schema}.owner('pg_class'::regclass, sequence)
+  SELECT coalesce(
+    (
+      SELECT relowner FROM pg_depend JOIN pg_class t ON (t.tableoid, t.oid) = (refclassid, refobjid)
+      WHERE (classid, objid) = (t.tableoid, sequence) AND deptype IN ('a', 'i')
+    ),
+    (SELECT oid FROM pg_authid WHERE rolname = {schema}.owner('pg_class'::regclass, sequence)))
 $$;
 
 CREATE FUNCTION {schema}.return_sequences() RETURNS void LANGUAGE plpgsql AS $$
@@ -107,62 +113,60 @@ CREATE FUNCTION {schema}.ordinary_owners(tables oid[]) RETURNS SETOF oid LANGUAG
   WHERE NOT rolsuper
 $$;
 
--- The functions that the rows of superusers' tables and domains call, and those that such a function names if it is a
--- superuser's too. No other role's choice counts, because it can name a function that it cannot call.
-CREATE FUNCTION {schema}.superusers_code() RETURNS TABLE (id oid, words name[]) LANGUAGE sql STABLE AS $$
-  WITH RECURSIVE code(id) AS (
-    SELECT coalesce(oprcode::oid, refobjid)
+-- The objects that the rows of tables may use, each with the role that answers for that. It is the table's owner. A
+-- superuser answers only for superusers' code, because any role can name an object that it must not use.
+CREATE FUNCTION {schema}.code_of_rows() RETURNS TABLE (class oid, id oid, role oid) LANGUAGE sql STABLE AS $$
+  WITH RECURSIVE code(class, id, role) AS (
+    SELECT refclassid, refobjid, relowner
     FROM pg_depend
-      LEFT JOIN pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
       LEFT JOIN pg_constraint k ON (k.tableoid, k.oid) = (classid, objid)
-      LEFT JOIN pg_type t ON t.oid = contypid
       LEFT JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid)
       LEFT JOIN pg_attribute a ON (attrelid, attnum) = (adrelid, adnum)
-      LEFT JOIN pg_class c
-        ON c.oid = CASE classid WHEN 'pg_class'::regclass THEN objid ELSE coalesce(conrelid, adrelid) END
-      JOIN pg_authid r ON r.oid = coalesce(relowner, typowner)
-    WHERE refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) AND refobjid >= 16384 AND rolsuper
-      AND (adrelid IS NULL OR @attgenerated(a) <> '') AND relpersistence IS DISTINCT FROM 't'
+      JOIN pg_class c ON c.oid = CASE classid WHEN 'pg_class'::regclass THEN objid ELSE coalesce(conrelid, adrelid) END
+    WHERE refclassid = ANY ('{pg_proc, pg_operator, pg_opclass, pg_type}'::regclass[]) AND refobjid >= 16384
+      AND relkind IN ('r', 'p', 'i') AND relpersistence = 'p' AND (adrelid IS NULL OR @attgenerated(a) <> '')
     UNION
-    SELECT called.id
-    FROM code JOIN pg_proc p ON p.oid = code.id JOIN pg_authid r ON r.oid = proowner AND rolsuper,
-      LATERAL (
-        SELECT oid FROM pg_proc
-        WHERE proname = ANY ({schema}.words(p.prosrc, p.prolang)) AND oid >= 16384
-          AND {schema}.is_replicated(pronamespace::regnamespace::text)
-        UNION SELECT refobjid FROM pg_depend WHERE (classid, objid, refclassid) = (p.tableoid, p.oid, p.tableoid)
-      ) AS called(id)
+    SELECT used_class, used, CASE WHEN rolsuper THEN coalesce(proowner, relowner, typowner, role) ELSE role END
+    FROM code JOIN pg_authid r ON r.oid = role
+      LEFT JOIN pg_proc p ON (p.tableoid, p.oid) = (class, id)
+      LEFT JOIN pg_class c ON (c.tableoid, c.oid) = (class, id)
+      LEFT JOIN pg_type t ON (t.tableoid, t.oid) = (class, id),
+      {schema}.objects_used(class, id)
   )
-  SELECT code.id, CASE WHEN rolsuper THEN {schema}.words(prosrc, prolang) END
-  FROM code JOIN pg_proc p ON p.oid = code.id JOIN pg_authid r ON r.oid = proowner
+  SELECT * FROM code WHERE id >= 16384
 $$;
 
--- Languages 12 and 13 are internal and C.
-CREATE FUNCTION {schema}.words(body text, language oid) RETURNS name[] LANGUAGE sql STABLE AS $$
-  SELECT array_agg(DISTINCT {schema}.unquoted(m[1])::name)
-  FROM regexp_matches(body, '(?:"[^"]*")+|(?:[\w$]|[^[:ascii:]])+', 'g') AS m WHERE language > 13
-$$;
-
--- Gives the worker what that code needs. It may look for names in any schema.
+-- Gives the worker those roles' privileges on that code. Calling a function of a trusted language is no privilege,
+-- unless it is SECURITY DEFINER.
 CREATE FUNCTION {schema}.equip_for_code() RETURNS void LANGUAGE plpgsql
 SET pgleap.local = 'internal' SET session_replication_role = replica AS $$
 DECLARE
   worker regrole := {schema}.worker();
+  schemas oid[];
   privilege text;
 BEGIN
   IF worker IS NULL THEN RETURN; END IF;
+  schemas := ARRAY(SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_' AND {schema}.is_replicated(nspname));
   FOREACH privilege IN ARRAY ARRAY(
-    WITH code AS (SELECT * FROM {schema}.superusers_code())
+    WITH code AS (SELECT * FROM {schema}.code_of_rows())
     SELECT 'EXECUTE ON ' || CASE WHEN {schema}.major() > 10 THEN 'ROUTINE ' ELSE 'FUNCTION ' END || id::regprocedure
-    FROM code WHERE NOT has_function_privilege(worker, id, 'EXECUTE')
+    FROM code JOIN pg_proc p ON (p.tableoid, p.oid) = (class, id) JOIN pg_language l ON l.oid = prolang
+    WHERE pronamespace = ANY (schemas) AND NOT has_function_privilege(worker, id, 'EXECUTE')
+      AND (lanpltrusted AND NOT prosecdef OR has_function_privilege(role, id, 'EXECUTE'))
     UNION
-    SELECT 'SELECT ON ' || c.oid::regclass FROM code JOIN pg_class c ON relname = ANY (words)
-    WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f')
-      AND {schema}.is_replicated(relnamespace::regnamespace::text) AND NOT has_table_privilege(worker, c.oid, 'SELECT')
+    SELECT 'SELECT ON ' || id::regclass FROM code JOIN pg_class c ON (c.tableoid, c.oid) = (class, id)
+    WHERE relnamespace = ANY (schemas) AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
+      AND NOT has_table_privilege(worker, id, 'SELECT') AND has_table_privilege(role, id, 'SELECT')
     UNION
-    SELECT 'USAGE ON SCHEMA ' || oid::regnamespace FROM pg_namespace
-    WHERE EXISTS (SELECT FROM code WHERE words IS NOT NULL) AND nspname !~ '^pg_' AND {schema}.is_replicated(nspname)
-      AND NOT has_schema_privilege(worker, oid, 'USAGE')
+    -- A function's text may look for names in any schema.
+    SELECT 'USAGE ON SCHEMA ' || namespace::regnamespace
+    FROM (
+        SELECT DISTINCT CASE WHEN rolsuper THEN proowner ELSE role END
+        FROM code JOIN pg_proc p ON (p.tableoid, p.oid) = (class, id) JOIN pg_authid r ON r.oid = role
+        WHERE prolang > 13
+      ) AS authors(role),
+      unnest(schemas) AS namespace
+    WHERE NOT has_schema_privilege(worker, namespace, 'USAGE') AND has_schema_privilege(role, namespace, 'USAGE')
   ) LOOP
     EXECUTE format('GRANT %s TO %s', privilege, worker);
   END LOOP;
