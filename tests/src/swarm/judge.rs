@@ -27,7 +27,7 @@ pub async fn require_same_dumps(scenario: &Scenario) -> Result<()> {
             .base
             .run(program, &["-d", &target, "-E", "UTF8", "--no-subscriptions", "--quote-all-identifiers"])
             .await?;
-        let mut lines = lines(&with_real_owners(&dump, &server.superuser));
+        let mut lines = lines(&with_real_owners(&dump, server.superuser));
         if scenario.fleet.file.old_version < 14 {
             describe_public_schemas(server, &mut lines).await?;
         }

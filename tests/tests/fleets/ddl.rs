@@ -293,7 +293,7 @@ async fn dump(scenario: &Scenario, side: Side, database: &str) -> Result<Vec<Str
     let what = ["--schema-only", "--no-publications", "--no-subscriptions", "-N", "pgleap*"];
     let program = scenario.leader(Side::New).bin_dir.join("pg_dump");
     let text = scenario.fleet.base.run(&program, &[connection.as_slice(), &what].concat()).await?;
-    let text = pgleap_tests::swarm::judge::with_real_owners(&text, &server.superuser);
+    let text = pgleap_tests::swarm::judge::with_real_owners(&text, server.superuser);
     // Each cluster has its own pgleap event trigger.
     Ok(dumps::comparable(&text).into_iter().filter(|line| !line.contains("pgleap_")).collect())
 }
