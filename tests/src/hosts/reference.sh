@@ -56,6 +56,7 @@ bootstrap:
         ssl: on
         ssl_cert_file: /etc/patroni/rest.crt
         ssl_key_file: /etc/patroni/rest.key
+        ssl_ca_file: /etc/patroni/ca.crt
         work_mem: 64MB
         wal_level: logical
         wal_keep_size: 1GB
