@@ -11,6 +11,7 @@ use crate::definitions::found;
 use crate::pair::{Pair, SCHEMA, TAG, server};
 use crate::replay::run_strictly;
 use crate::scenario;
+use crate::support::eventually;
 
 /// Tables that an ordinary role could not replicate as they are.
 const GUARDED: &str = "
@@ -179,6 +180,27 @@ fn code_gets_its_privileges_and_no_others() {
         arrived(&pair, Side::New, "the bait");
         let may = format!("SELECT has_function_privilege({TAG}.worker(), 'promote()', 'EXECUTE')");
         assert_eq!(pair.old.sql("app", &may), "f\n");
+    });
+}
+
+/// The monitor and a switchover's preparation both do this after a rollback.
+#[test]
+fn two_sessions_release_the_worker_at_once() {
+    scenario("worker_role::two_sessions_release_the_worker_at_once", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.switch(Side::Old).await;
+        pair.switch(Side::New).await;
+        // Their rows would make the sessions take turns.
+        pair.old.sql("app", &format!("SELECT {TAG}.return_sequences()"));
+        let connect = async || sql::connect(&pair.old.node, "app").await.unwrap();
+        let (first, second, release) = (connect().await, connect().await, ddl::release_worker(TAG));
+        first.batch_execute(&format!("BEGIN; {release}")).await.unwrap();
+        let commit = async {
+            let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+            eventually("the second session waits", async || pair.old.sql("app", waits) != "0\n").await;
+            first.batch_execute("COMMIT").await
+        };
+        tokio::try_join!(second.batch_execute(&release), commit).unwrap();
     });
 }
 

@@ -52,8 +52,9 @@ BEGIN
   BEGIN
     PERFORM {schema}.confine_worker() WHERE NOT is_publisher;
     PERFORM {schema}.release_worker() WHERE is_publisher AND NOT {schema}.is_subscriber();
-  -- A replay has locked the same catalog row. The next round tries again.
-  EXCEPTION WHEN lock_not_available THEN NULL;
+  -- DDL has changed or dropped the same object meanwhile. The next round tries again.
+  EXCEPTION WHEN lock_not_available OR internal_error OR undefined_table THEN
+    RAISE LOG 'pgleap: could not change the privileges of the apply workers: %', SQLERRM;
   END;
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;

@@ -255,6 +255,8 @@ BEGIN
   IF NOT EXISTS (SELECT FROM pg_subscription WHERE oid = {schema}.subscription() AND subslotname <> '') THEN
     RETURN;
   END IF;
+  -- The monitor and a switchover may both get here, and concurrent GRANTs fail.
+  LOCK {schema}.by_hand IN SHARE UPDATE EXCLUSIVE MODE;
   IF name IS NOT NULL AND {schema}.worker() IS NULL THEN
     -- A worker needs LOGIN, but is exempt from the limit. So a password that users' code sets is of no use.
     EXECUTE format(
@@ -280,6 +282,7 @@ DECLARE
 BEGIN
   PERFORM {schema}.revoke_from_owners();
   IF worker IS NULL THEN RETURN; END IF;
+  LOCK {schema}.by_hand IN SHARE UPDATE EXCLUSIVE MODE;
   PERFORM {schema}.return_sequences();
   FOREACH statement IN ARRAY ARRAY(
     SELECT format('REVOKE %s FROM %s', roleid::regrole, member::regrole)
