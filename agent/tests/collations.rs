@@ -281,3 +281,19 @@ async fn collation_versions_are_recorded_after_last_index_rebuild() {
     );
     assert_eq!(world.unrecorded(), "");
 }
+
+/// ICU stands in for libc, whose locales a machine may lack.
+#[tokio::test(flavor = "multi_thread")]
+async fn version_of_a_provider_counts_for_collations_without_one() {
+    let world = World::new();
+    let any = CollationVersion { provider: "i".into(), actual: "1.2".into(), ..CollationVersion::default() };
+    let (schema, name) = ("pg_catalog".into(), "en-x-icu".into());
+    let unchanged = CollationVersion { schema, name, actual: world.recorded(), ..any.clone() };
+    let old = vec![
+        DatabaseCollations { database: "app".into(), collations: vec![any.clone(), unchanged] },
+        DatabaseCollations { database: "it's".into(), collations: vec![any] },
+    ];
+    let before = world.files();
+    world.run(old).await.unwrap();
+    assert_eq!(world.rebuilt(&before), named(&["de_plain", "de_brin", "default_plain", "default_condition"]));
+}

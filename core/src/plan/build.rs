@@ -161,6 +161,10 @@ fn draft<'a>(view: &View<'a>, operation: &'a str, tag: &'a str) -> Result<Draft<
         slots,
         reverse_slots,
         connectable,
+        old_libc: view
+            .host(&leader.spec.host)
+            .filter(|_| !cluster.old.is_remote())
+            .map(|host| &*host.glibc_version),
         jobs: cluster.jobs(cpus),
         instances: instances(view)?,
     })

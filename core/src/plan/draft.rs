@@ -41,6 +41,8 @@ pub(super) struct Draft<'a> {
     pub reverse_slots: Vec<DatabaseSlot>,
     /// Every database that accepts connections, including templates.
     pub connectable: Vec<&'a DatabaseFacts>,
+    /// The version of glibc on the old primary's host. `None` for a remote node.
+    pub old_libc: Option<&'a str>,
     /// Whether the agents can vouch for the servers' certificates.
     pub pins_certificates: bool,
     /// Number of parallel jobs.

@@ -1,13 +1,14 @@
 //! Actions of the upgrade phase: the new nodes are upgraded and handed over to Patroni.
 
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_proto::agent::DatabaseFacts;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind;
 use pgleap_proto::step::analyze::Stage;
 use pgleap_proto::step::{
-    Action, Analyze, CloneNode, CreateMarker, CreatePhysicalSlot, DatabaseCollations, DropPhysicalSlot,
-    EnableChecksums, FenceNode, HandOver, HandOverReplica, OfferFiles, RefreshCollations, Relink,
-    StartLeader, StartReplica, StopLeader, StopReplica, UpdateExtensions, Upgrade, VerifyRelink,
+    Action, Analyze, CloneNode, CollationVersion, CreateMarker, CreatePhysicalSlot, DatabaseCollations,
+    DropPhysicalSlot, EnableChecksums, FenceNode, HandOver, HandOverReplica, OfferFiles, RefreshCollations,
+    Relink, StartLeader, StartReplica, StopLeader, StopReplica, UpdateExtensions, Upgrade, VerifyRelink,
 };
 
 use super::super::draft::Draft;
@@ -158,9 +159,16 @@ pub(in crate::plan) fn update_extensions(draft: &Draft<'_>, node: &NewNodeSpec) 
 }
 
 pub(in crate::plan) fn refresh_collations(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
+    // Earlier servers do not know the version of every collation of libc. An unknown one counts as different.
+    let is_needed = !PgVersion(draft.cluster.old.version).has(Feature::DatabaseCollations);
+    let libc = draft.old_libc.filter(|_| is_needed).map(|version| CollationVersion {
+        provider: "c".to_owned(),
+        actual: if version.is_empty() { "unknown" } else { version }.to_owned(),
+        ..CollationVersion::default()
+    });
     let old = |db: &&DatabaseFacts| DatabaseCollations {
         database: db.name.clone(),
-        collations: db.collations.clone(),
+        collations: db.collations.iter().chain(&libc).cloned().collect(),
     };
     of(Kind::RefreshCollations(RefreshCollations {
         node: Some(draft.cluster.served_node(node)),

@@ -167,6 +167,16 @@ fn collations_are_compared_with_the_old_primary() {
 }
 
 #[test]
+fn server_without_collation_versions_has_that_of_its_host() {
+    let mut case = case(2, 1, 0);
+    case.cluster.old.version = 12;
+    let kind = plan(&case).step("upgrade.refresh_collations").unwrap().action.kind.clone();
+    let Some(Kind::RefreshCollations(refresh)) = kind else { panic!() };
+    let libc = CollationVersion { provider: "c".into(), actual: "2.36".into(), ..Default::default() };
+    assert_eq!(refresh.old[0].collations, [libc]);
+}
+
+#[test]
 fn incomplete_facts_are_an_error() {
     let error = |case: &Case| {
         let error = build(&case.cluster, &case.facts, OPERATION, TAG).unwrap_err().diagnostic();

@@ -252,10 +252,10 @@ impl RefreshCollationsStep {
     /// The versions of the same collation on the old primary.
     fn old_versions(&self, database: &str, here: &Collation) -> Vec<&str> {
         let databases = self.0.old.iter().filter(|old| old.database == database);
-        let same = databases
-            .flat_map(|old| &old.collations)
-            .filter(|old| old.schema == here.schema && old.name == here.name);
-        same.flat_map(|old| [old.recorded.as_str(), old.actual.as_str()]).collect()
+        let mut all = databases.flat_map(|old| &old.collations);
+        let same = all.clone().find(|old| old.schema == here.schema && old.name == here.name);
+        let same = same.or_else(|| all.find(|old| old.name.is_empty() && old.provider == here.provider));
+        same.iter().flat_map(|old| [old.recorded.as_str(), old.actual.as_str()]).collect()
     }
 
     async fn rebuild(&self, cx: &Context, stale: &[(String, String)]) -> Result<()> {
