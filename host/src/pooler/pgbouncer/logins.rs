@@ -93,16 +93,30 @@ impl PgBouncerDriver {
     }
 }
 
+const SCRAM: &str = "SCRAM-SHA-256$";
+
 /// `auth_user` looks up the secrets of all others. No client proves its own, so a SCRAM secret is of no use for it.
 pub(super) fn lacks_password(auth_file: &str, user: &str, auth_user: &str) -> bool {
+    let is_usable = |secret: String| !secret.is_empty() && (user != auth_user || !secret.starts_with(SCRAM));
+    (auth_user.is_empty() || user == auth_user) && !secret(auth_file, user).is_some_and(is_usable)
+}
+
+/// The password of a user, if the file has it in plain text.
+pub(super) fn plain_password(auth_file: &str, user: &str) -> Option<String> {
+    let is_md5 = |secret: &str| secret.len() == 35 && secret.starts_with("md5");
+    secret(auth_file, user).filter(|secret| !secret.starts_with(SCRAM) && !is_md5(secret))
+}
+
+/// The second field of a user's last line.
+fn secret(auth_file: &str, user: &str) -> Option<String> {
     let name = super::quoted(user);
     let behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));
-    let mut passwords = behind.filter(|behind| behind.starts_with([' ', '\t'])).map(str::trim_start);
-    let is_usable = |password: &str| {
-        (password.starts_with("\"\"\"") || !password.starts_with("\"\""))
-            && (user != auth_user || !password.starts_with("\"SCRAM-SHA-256$"))
-    };
-    (auth_user.is_empty() || user == auth_user) && !passwords.any(is_usable)
+    let field = behind
+        .filter(|behind| behind.starts_with([' ', '\t']))
+        .next_back()?
+        .trim_start()
+        .strip_prefix('"')?;
+    Some(field.replace("\"\"", "\0").split('"').next()?.replace('\0', "\""))
 }
 
 #[cfg(test)]
@@ -114,6 +128,16 @@ mod tests {
         let text = "\"app\" \"\"\"x\"\n\"trusted\" \"\"\n;\"gone\" \"x\"\n\"a\"\"b\" \"md5x\"\n";
         let found = ["app", "a\"b", "trusted", "gone", "a", "ap"].map(|user| !lacks_password(text, user, ""));
         assert_eq!(found, [true, true, false, false, false, false]);
+    }
+
+    #[test]
+    fn only_plain_text_is_a_password() {
+        let text =
+            format!("\"a\" \"old\"\n\"a\" \"x\"\"y\" ignored\n\"b\" \"md5{:032}\"\n\"c\" \"{SCRAM}1\"", 0);
+        assert_eq!(
+            ["a", "b", "c", "d"].map(|user| plain_password(&text, user)),
+            [Some("x\"y".into()), None, None, None]
+        );
     }
 
     #[test]
