@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use pgleap_common::units::count;
-use pgleap_host::fence::{self, Content};
+use pgleap_host::fence::{self, Content, pause_window};
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_postgres::{sql, subscription_owner};
 use pgleap_proto::traffic::{AbortReply, AbortRequest, Side};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 
 use super::lock_out::open_when_started;
+use super::prepare::Source;
 use super::sessions::Sessions;
 use super::{Call, handover, open, own_subscriptions};
 use crate::replication::view::{View, missing_field};
@@ -18,7 +19,8 @@ use crate::replication::view::{View, missing_field};
 /// How long client sessions may take to exit on a node that has to be fenced.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply> {
+/// `armed` is the source, if this attempt is still in memory.
+pub(super) async fn run(call: &Call, armed: Option<Source>, request: AbortRequest) -> Result<AbortReply> {
     let writer = Side::try_from(request.writer).ok().filter(|writer| *writer != Side::Unspecified);
     let writer = writer.ok_or_else(|| missing_field("writer"))?;
     let view = View::of(&call.config, request.cluster, request.side)?;
@@ -26,12 +28,17 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
     if request.unopened {
         check_unopened(&view).await?;
     }
-    let running = ctl::state(view.node()).await? != ServerState::Stopped;
-    let mut notes =
-        if view.side == writer { open(&view, running).await? } else { close(call, &view, running).await? };
-    if !running {
-        notes.push(format!("node {} is not running", view.node().name));
-    }
+    let fenced =
+        armed.filter(|armed| armed.fenced.is_some() && armed.view.node() == view.node() && !request.unopened);
+    let reopened = match fenced {
+        Some(source) => reopen(&view, &source).await,
+        None => None,
+    };
+    let notes = match reopened {
+        Some(notes) => notes,
+        None => establish(call, &view, writer).await?,
+    };
+    pause_window::extend(view.node());
     // The coordinators' log decides from here on, so the agent drops its own record of the fence.
     // If it serves both clusters, the record may be that of the other primary, which still has to be opened.
     let record = call.records.read(&call.token.operation).ok().flatten();
@@ -40,6 +47,29 @@ pub(super) async fn run(call: &Call, request: AbortRequest) -> Result<AbortReply
     }
     pgleap_common::failpoint::reach("side.aborted").await.with_context(|| "could not abort the attempt")?;
     Ok(AbortReply { notes })
+}
+
+/// Lifts the fence of this attempt through its open sessions. That takes a few round trips, whereas [`establish`] connects
+/// to every database. The source's subscriptions have been disabled since it was prepared.
+async fn reopen(view: &View, source: &Source) -> Option<Vec<String>> {
+    let reopened = async {
+        let session = source.sessions.any()?;
+        let notes = source.fence.lift(session).await?;
+        handover::activate(session).await.map(|()| notes)
+    };
+    let log = |error: &StepError| tracing::warn!(node = view.node().name, %error, "will lift the fence with a new session");
+    reopened.await.inspect_err(log).ok()
+}
+
+/// Relies on nothing that an attempt has left.
+async fn establish(call: &Call, view: &View, writer: Side) -> Result<Vec<String>> {
+    let running = ctl::state(view.node()).await? != ServerState::Stopped;
+    let mut notes =
+        if view.side == writer { open(view, running).await? } else { close(call, view, running).await? };
+    if !running {
+        notes.push(format!("node {} is not running", view.node().name));
+    }
+    Ok(notes)
 }
 
 /// Refuses to abandon a cluster that was opened to clients. Only Lead lifts this cluster's fence, and

@@ -66,6 +66,7 @@ mod workers;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use pgleap_common::tls::TlsIdentity;
 use pgleap_proto::traffic::{
@@ -348,7 +349,7 @@ impl SwitchoverService {
             let mut held = call.source().await?;
             match held.as_mut() {
                 Some(source) if source.token == call.token => {
-                    pause_window::extend(source.view.node());
+                    pause_window::cover(source.view.node(), Duration::from_millis(request.hold_ms));
                     let fenced = lock_out::run(&call, source, request).await;
                     if fenced.is_err() {
                         *held = None;
@@ -366,7 +367,7 @@ impl SwitchoverService {
         self.run(token, |call| async move {
             match call.target().await?.as_ref() {
                 Some(target) if target.token == call.token => {
-                    pause_window::extend(target.view.node());
+                    pause_window::cover(target.view.node(), Duration::from_millis(request.timeout_ms));
                     catch_up::run(&call, target, request).await
                 }
                 other => call.not_prepared("subscriber", other.map(|target| &target.token)),
@@ -425,14 +426,13 @@ impl SwitchoverService {
             let Operation { source, target, .. } = &*call.operation;
             if request.side == request.writer {
                 let mut held = call.source().await?;
-                *held = None;
                 discard_if_idle(target);
-                abort::run(&call, request).await
+                abort::run(&call, held.take(), request).await
             } else {
                 let mut held = call.target().await?;
                 *held = None;
                 discard_if_idle(source);
-                abort::run(&call, request).await
+                abort::run(&call, None, request).await
             }
         })
         .await

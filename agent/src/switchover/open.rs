@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::try_join;
-use pgleap_host::fence;
+use pgleap_host::fence::{self, pause_window};
 use pgleap_host::upgrade::one_server;
 use pgleap_postgres::sql;
 use pgleap_proto::traffic::{LeadReply, LeadRequest};
@@ -42,6 +42,7 @@ pub(super) async fn run(call: &Call, armed: Option<Target>, request: LeadRequest
         }
     };
     log_notes(&view, notes);
+    pause_window::extend(view.node());
     watch.lap("open");
     tokio::spawn(async move {
         sleep(LOGIN_HEAD_START).await;

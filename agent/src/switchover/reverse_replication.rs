@@ -28,6 +28,7 @@ pub(super) async fn run(call: &Call, request: FollowRequest) -> Result<FollowRep
     let sessions = Sessions::open(&view).await?;
     watch.lap("connected");
     let held = pgleap_host::fence::hold(view.node()).await;
+    pgleap_host::fence::pause_window::extend(view.node());
     let state = view.close_databases(sessions.any()?).await?;
     if !state.is_fenced() {
         let code = match state.content {

@@ -13,15 +13,28 @@ use tokio::time::Instant;
 /// again.
 const DEFER_DURATION: Duration = Duration::from_secs(2);
 
+/// From the limit of a pause until the coordinator's last call, on an overloaded host.
+const ABORT_DURATION: Duration = Duration::from_secs(15);
+
 /// By data directory.
 static DEFERRED_UNTIL: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
 /// Clients wait for this node, or will in a moment.
 pub fn extend(node: &Node) {
+    defer(node, DEFER_DURATION);
+}
+
+/// Clients wait for this node until the next [`extend`], and at most for this limit of the pause and an abort. The
+/// slower a pause is, the less it can share the host, or wait for the locks of maintenance.
+pub fn cover(node: &Node, limit: Duration) {
+    defer(node, limit + ABORT_DURATION);
+}
+
+fn defer(node: &Node, duration: Duration) {
     DEFERRED_UNTIL
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
-        .insert(node.id().0, Instant::now() + DEFER_DURATION);
+        .insert(node.id().0, Instant::now() + duration);
 }
 
 /// Whether maintenance has to wait.

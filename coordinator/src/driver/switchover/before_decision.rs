@@ -144,7 +144,7 @@ impl Attempt<'_> {
         };
         let (mut client, mut other) = (source.client.clone(), target.client.clone());
         let seal = source.answer(window.until, "confirm that nothing is left to send", client.seal(request));
-        // After the decision only the target can serve clients. Beside the seal, this costs no time.
+        // After the decision only the target can serve clients.
         let request = ProbeRequest { token: Some(self.token.clone()), timeout_ms };
         let probe = target.answer(window.until, "confirm that it is running", other.probe(request));
         let (sealed, _) = try_join(seal, probe).await?;
