@@ -203,6 +203,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     }
     lines.extend(operation.evidence.iter().map(|line| format!("           {}", out.paint(Tone::Dim, line))));
     render_problems(out, operation, lines);
+    render_restrictions(out, operation, lines);
     if !operation.next.is_empty() {
         lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, &operation.next)));
     }
@@ -255,6 +256,23 @@ fn render_problems(out: &Out, operation: &OperationStatus, lines: &mut Vec<Strin
     for reminder in operation.reminders.iter().filter(|reminder| reminder.accept.is_empty()) {
         show("to do", None, &reminder.message);
     }
+}
+
+/// PostgreSQL's errors for these statements do not say how to proceed.
+fn render_restrictions(out: &Out, operation: &OperationStatus, lines: &mut Vec<String>) {
+    let verb = match operation.is(OperationState::Waiting) {
+        _ if PgVersion(operation.old_major).needs_pglogical() => return,
+        true => "suspend",
+        false if operation.is(OperationState::Running) && !operation.lag.is_empty() => "exclude",
+        false => return,
+    };
+    let cluster = &operation.cluster;
+    let databases =
+        format!("before you drop, rename or clone a database: pgleap database {verb} {cluster} NAME");
+    lines.push(format!("  {} {}", label(out, "note"), out.paint(Tone::Dim, &databases)));
+    let tables =
+        "leave out the schemas pgleap_* when you restore a dump or change all tables; see docs/neighbors.md";
+    lines.push(format!("           {}", out.paint(Tone::Dim, tables)));
 }
 
 /// The screen for an operation that has ended: which cluster serves clients, and what remains to be done.
