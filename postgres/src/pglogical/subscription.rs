@@ -36,6 +36,9 @@ const DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_dat
 const CONFLICT_SETTINGS: [(&str, &str); 2] =
     [("pglogical.conflict_log_level", "error"), ("pglogical.conflict_resolution", "apply_remote")];
 
+/// The worker runs as the bootstrap superuser, and reports a failed connection with the connection string as detail.
+const VERBOSITY: &str = "log_error_verbosity";
+
 /// Rows are sent as text, and pglogical would accept the publisher's defaults.
 const PORTABLE: &str = "options='-c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3'";
 
@@ -53,11 +56,22 @@ fn connection(session: &Session, name: &str, publisher: &Conninfo, slot: &Databa
     text
 }
 
+/// The statement that changes a setting of the worker, where its connection string has the password.
+fn with_password(session: &Session, change: &str) -> Option<String> {
+    let block = format!(
+        "BEGIN EXECUTE format('ALTER ROLE %s IN DATABASE %I {change}', 10::regrole, current_database()); END"
+    );
+    (!session.version().has(Feature::ConninfoLists)).then(|| format!("DO {}", literal(&block)))
+}
+
 /// Creates it, disabled and without a position or a publisher.
 pub async fn create(session: &Session, name: &str, publication: &str, slot: &DatabaseSlot) -> Result<()> {
     let fields = json!({"name": name, "publication": publication, "slot": slot.slot, "origin": slot.slot, "enabled": false});
     let settings =
         CONFLICT_SETTINGS.map(|(setting, value)| statements::set_of_database(&slot.database, setting, value));
+    let settings = Vec::from_iter(
+        settings.into_iter().chain(with_password(session, &format!("SET {VERBOSITY} = terse"))),
+    );
     let (extension, origin) = (extension::creation(session).await?, literal(&slot.slot));
     let all = format!(
         "{extension}; {}; INSERT INTO pg_shseclabel VALUES (0, 0, {LABEL}, {}); \
@@ -119,6 +133,8 @@ pub(crate) async fn remove(session: &Session, name: &str) -> Result<()> {
     let row = session.query_one("SELECT current_database()::text", &[]).await;
     let database = ident(row.with_context(|| "could not read the name of the database")?.get(0));
     let settings = CONFLICT_SETTINGS.map(|(setting, _)| format!("ALTER DATABASE {database} RESET {setting}"));
+    let settings =
+        Vec::from_iter(settings.into_iter().chain(with_password(session, &format!("RESET {VERBOSITY}"))));
     let statements = format!(
         "{}; DELETE FROM pg_shseclabel WHERE classoid = 0 AND provider = {LABEL}; \
          SELECT pg_replication_origin_drop({ORIGIN}); \

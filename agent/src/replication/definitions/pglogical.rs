@@ -8,7 +8,10 @@ pub(super) fn omit(all: &mut Definitions) {
     all.retain(|Object { kind, name, .. }, parts| {
         parts.retain(|part| match part.aspect.as_str() {
             "setting" => {
-                !part.subject.contains(" \"pglogical.") && !part.subject.ends_with(" output_plugin_libraries")
+                !part.subject.contains(" \"pglogical.")
+                    && ![" output_plugin_libraries", " log_error_verbosity"]
+                        .iter()
+                        .any(|name| part.subject.ends_with(name))
             }
             aspect => aspect != "cache",
         });

@@ -117,7 +117,7 @@ pub async fn snapshot(session: &Session, node: &Node) -> Result<Snapshot> {
 
 /// These settings belong to one cluster.
 fn is_for_pglogical(setting: &str) -> bool {
-    setting.starts_with("pglogical.") || setting == "output_plugin_libraries"
+    setting.starts_with("pglogical.") || matches!(setting, "output_plugin_libraries" | "log_error_verbosity")
 }
 
 fn may_be_altered(data_dir: &std::path::Path) -> bool {
