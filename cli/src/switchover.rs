@@ -48,6 +48,10 @@ pub struct Switchover {
     ///
     /// ddl:NAME: the schema of one object differs; `pgleap diff` prints the value.
     ///
+    /// types: types have other OIDs on the target, so clients that cache them need a restart.
+    ///
+    /// apply-privileges, replica-identity: a finding of that check has arisen since the start.
+    ///
     /// differing-rows: a validation found tables that differ.
     ///
     /// unvalidated: a minor release can lose changes, and no validation has ended within the last hour.

@@ -25,6 +25,16 @@ pub(crate) const GIVE_FUNCTION: &str = "\
     WHERE oid = to_regproc(name) \
       AND (proowner = owner AND proacl = acl AND prosecdef AND proconfig IS NULL) IS NOT TRUE; END";
 
+/// Gives extensions to roles, as the JSON object `$1` pairs them. One that an ordinary role owns stays as it is.
+pub(crate) const GIVE_EXTENSIONS: &str = "WITH wanted AS (SELECT e.tableoid AS class, e.oid AS id, r.oid AS owner \
+      FROM pg_extension e JOIN pg_roles r ON rolname::text = $1::text::jsonb ->> extname::text \
+      WHERE extowner IN (SELECT oid FROM pg_roles WHERE rolsuper) AND NOT rolsuper), \
+    here AS (SELECT oid FROM pg_database WHERE datname = current_database()), \
+    given AS (UPDATE pg_extension e SET extowner = owner FROM wanted WHERE e.oid = id), \
+    former AS (DELETE FROM pg_shdepend USING wanted, here \
+      WHERE (dbid, classid, objid, deptype) = (here.oid, class, id, 'o')) \
+    INSERT INTO pg_shdepend SELECT here.oid, class, id, 0, 'pg_authid'::regclass, owner, 'o' FROM wanted, here";
+
 /// Sets the [record](crate::labels) `$1` to `$2`.
 pub(crate) const PUT_LABEL: &str = "WITH changed AS (UPDATE pg_shseclabel SET label = $2 \
     WHERE classoid = 0 AND provider = 'pgleap ' || $1 RETURNING 1) \

@@ -119,11 +119,16 @@ pub async fn mute_triggers(session: &Session, schema: &str, is_muted: bool) -> R
     changed.with_context(|| "could not change the modes of ALWAYS and REPLICA triggers")
 }
 
-/// See [`ddl::confine_worker`]. After a migration, [`maintain`] does it.
-pub async fn confine_worker(session: &Session, schema: &str) -> Result<()> {
-    if session.is_remote() || installed(session, schema).await? != Installed::Current {
+/// Whether pgleap sets the privileges of this database's apply workers.
+pub async fn confines_workers(session: &Session, schema: &str) -> Result<bool> {
+    Ok(!session.is_remote() && installed(session, schema).await? == Installed::Current)
+}
+
+/// See [`ddl::maintain_worker`].
+pub async fn maintain_worker(session: &Session, schema: &str, is_publisher: bool) -> Result<()> {
+    if !confines_workers(session, schema).await? {
         return Ok(());
     }
-    let confined = session.batch_execute(&ddl::confine_worker(schema)).await;
+    let confined = session.batch_execute(&ddl::maintain_worker(schema, is_publisher)).await;
     confined.with_context(|| "could not set the privileges of the apply workers")
 }

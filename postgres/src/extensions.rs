@@ -2,10 +2,31 @@
 
 use std::collections::BTreeSet;
 
+use pgleap_proto::node::{Conninfo, Node};
+use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::types::Json;
 use tokio_postgres::{Error, Row};
 
-use crate::sql::Session;
+use crate::sql::{self, Session};
+use crate::{catalog_writes, upstream};
+
+const OWNERS: &str =
+    "SELECT coalesce(json_object_agg(extname, pg_get_userbyid(extowner)), '{}') FROM pg_extension";
+
+/// Gives the extensions of a database their owners on the publisher. Any restore leaves them to its superuser.
+pub async fn copy_owners(node: &Node, publisher: &Conninfo, database: &str) -> Result<()> {
+    let owners: serde_json::Value = upstream::query(node, publisher, database, OWNERS).await?;
+    let session = sql::connect(node, database).await?;
+    // The subscription commits later, so no standby can have it without this.
+    session
+        .batch_execute("SET synchronous_commit = local")
+        .await
+        .with_context(|| "could not set parameters")?;
+    let given = session.execute(catalog_writes::GIVE_EXTENSIONS, &[&owners.to_string()]).await;
+    given
+        .map(drop)
+        .with_context(|| format!("could not set the owners of the extensions in database \"{database}\""))
+}
 
 /// Joins `m` to an extension `e`: whether it has rows, C functions, and privileges that were granted or revoked.
 #[macro_export]

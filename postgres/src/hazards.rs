@@ -215,7 +215,8 @@ WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd'
   ELSE t.col IS NOT NULL AND NOT c.is_primary END
 ORDER BY 1";
 
-/// Columns of tables without a key in which different texts are equal. The apply worker takes the first equal row.
+/// Columns of tables without a key in which different values are equal. The apply worker takes the first equal row.
+/// Intervals such as `1 mon` and `30 days` count once rows are updated or deleted, because many logs have one.
 pub(crate) const ALIKE_ROWS: &str = "\
 WITH RECURSIVE parts AS (
   SELECT attrelid, attname, atttypid AS part, attcollation AS collation_id
@@ -230,7 +231,9 @@ WITH RECURSIVE parts AS (
 SELECT DISTINCT format('%s.%I.%I', relnamespace::regnamespace, relname, attname)
 FROM parts JOIN pg_catalog.pg_class c ON c.oid = attrelid JOIN pg_catalog.pg_type t ON t.oid = part
   LEFT JOIN pg_catalog.pg_collation l ON l.oid = collation_id
-WHERE typname = 'citext' AND typtype = 'b' OR to_jsonb(l) -> 'collisdeterministic' = 'false' ORDER BY 1";
+WHERE typname = 'citext' AND typtype = 'b' OR to_jsonb(l) -> 'collisdeterministic' = 'false'
+  OR part = 'interval'::regtype AND pg_stat_get_tuples_updated(c.oid) + pg_stat_get_tuples_deleted(c.oid) > 0
+ORDER BY 1";
 
 /// Tables with a forced policy. From 16 on a subscription applies changes as the table's owner, and a forced
 /// policy binds the owner (worker.c, `TargetPrivilegesCheck`).
@@ -311,27 +314,6 @@ WHERE NOT t.tgisinternal AND t.tgenabled IN ('R', 'A') AND NOT ",
 const MUTED_TRIGGERS: &str = "\
 SELECT format('%s.%I', t.tgrelid::regclass, t.tgname) FROM pg_catalog.pg_seclabel l
 JOIN pg_catalog.pg_trigger t ON (t.tableoid, t.oid) = (l.classoid, l.objoid) WHERE l.provider = 'pgleap' ORDER BY 1";
-
-/// The code of ordinary roles that an apply worker runs, before version 16 with the privileges of all owners: their functions in
-/// constraints, indexes, partition keys and generated columns, and built-in functions with effects in their constraints.
-pub const APPLIED_FUNCTIONS: &str = r"
-SELECT format('%s (owner %I)', p.oid::regprocedure, rolname) FROM pg_catalog.pg_depend d
-LEFT JOIN pg_catalog.pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
-JOIN pg_catalog.pg_proc p ON p.oid = CASE refclassid WHEN 'pg_catalog.pg_proc'::regclass THEN refobjid
-  ELSE oprcode::oid END
-JOIN pg_catalog.pg_roles r ON r.oid = proowner AND NOT rolsuper
-WHERE classid IN ('pg_catalog.pg_constraint'::regclass, 'pg_catalog.pg_class'::regclass)
-  OR (classid, objid) IN (SELECT f.tableoid, f.oid FROM pg_catalog.pg_attrdef f
-    JOIN pg_catalog.pg_attribute a ON (attrelid, attnum) = (adrelid, adnum) WHERE @attgenerated(a) <> '')
-UNION
-SELECT format('%I in constraint %I (owner %I)', proname, conname, rolname) FROM pg_catalog.pg_constraint
-LEFT JOIN pg_catalog.pg_class c ON c.oid = conrelid LEFT JOIN pg_catalog.pg_type t ON t.oid = contypid
-JOIN pg_catalog.pg_roles r ON r.oid = coalesce(relowner, typowner) AND NOT rolsuper
-CROSS JOIN regexp_matches(conbin::text, ':(?:op)?funcid (\d+)', 'g') AS called
-JOIN pg_catalog.pg_proc p ON p.oid = called[1]::oid
-WHERE prolang IN (12, 13)
-  AND (provolatile = 'v' AND proname NOT IN ('random', 'clock_timestamp') OR proname ~ '_to_xml')
-ORDER BY 1";
 
 /// The owners of the replicated tables, unless one ordinary role owns all.
 pub const MIXED_OWNERS: &str = "\

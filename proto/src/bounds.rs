@@ -36,7 +36,7 @@ pub const MAX_AGENT_CHECKS_OF_ONE: usize = 16;
 /// The id of a request, in bytes. The command line sends a UUID.
 pub const MAX_REQUEST_ID_BYTES: usize = 128;
 /// A name in a request, in bytes: of a cluster, an operation, a host or a file.
-pub const MAX_NAME_BYTES: usize = 300;
+pub const MAX_NAME_BYTES: usize = 400;
 /// A fleet file, in bytes. This is enough for thousands of clusters.
 pub const MAX_FLEET_BYTES: usize = 4 * 1024 * 1024;
 /// One value in a fleet file, in bytes. Paths may be this long.

@@ -88,6 +88,8 @@ pub enum Fault {
         /// What to freeze.
         victim: Victim,
     },
+    /// Throughout the pause, a process runs for a twentieth of the time, as on an overloaded host.
+    Starve(Victim),
     /// An agent dies at one of its own failpoints, and is restarted.
     AgentDies {
         /// Failpoint of the agent.
@@ -103,6 +105,7 @@ impl Fault {
         match self {
             Fault::Kill { place, victim } => format!("{place} {victim:?}"),
             Fault::Freeze { place, victim } => format!("{place} frozen {victim:?}"),
+            Fault::Starve(victim) => format!("starved {victim:?}"),
             Fault::AgentDies { place, role } => format!("{place} dies {role:?}"),
         }
     }
@@ -133,10 +136,25 @@ pub const PAUSE_FAILPOINTS: [&str; 6] = [
 
 /// Returns a freeze of each participant at one of those.
 pub fn freezes(place: &'static str) -> Vec<Fault> {
-    let agents = [HostRole::Source, HostRole::Target, HostRole::Pooler].map(Victim::Agent);
-    let others = [Victim::Source, Victim::Target, Victim::Pooler];
-    Vec::from_iter(agents.into_iter().chain(others).map(|victim| Fault::Freeze { place, victim }))
+    participants().map(|victim| Fault::Freeze { place, victim }).collect()
 }
+
+/// Returns the starvation of each participant, and of the coordinator.
+pub fn starvations() -> Vec<Fault> {
+    participants().chain([Victim::Coordinator]).map(Fault::Starve).collect()
+}
+
+fn participants() -> impl Iterator<Item = Victim> {
+    let agents = [HostRole::Source, HostRole::Target, HostRole::Pooler].map(Victim::Agent);
+    agents.into_iter().chain([Victim::Source, Victim::Target, Victim::Pooler])
+}
+
+/// Clients that need a starved process wait for its few steps, but for no retry of a call that timed out.
+const STARVED_LIMIT: Duration = Duration::from_secs(60);
+
+/// How long a starved process stands still, and then runs.
+const STARVED_CYCLE: [(Signal, Duration); 2] =
+    [(Signal::SIGSTOP, Duration::from_millis(950)), (Signal::SIGCONT, Duration::from_millis(50))];
 
 /// Whether no client can be served without this process, if it freezes at that failpoint.
 fn is_needed(victim: Victim, place: &str) -> bool {
@@ -217,6 +235,27 @@ async fn inject(scenario: &mut Scenario, fault: Fault, number: i32) -> Result<()
             scenario.write_more_within(30, FREEZE_LIMIT).await.context("clients wait after the freeze")?;
             verb.end(SWITCHOVER_TIMEOUT).await?;
         }
+        Fault::Starve(victim) => {
+            let place = PAUSE_FAILPOINTS[0];
+            scenario.fleet.hold(COORDINATOR, place)?;
+            let verb = begin(scenario, from);
+            held(scenario, place, &verb).await?;
+            let is_needed = !matches!(victim, Victim::Pooler | Victim::Agent(HostRole::Pooler));
+            let began = std::time::Instant::now();
+            let served = async {
+                scenario.fleet.release(COORDINATOR, place)?;
+                scenario.write_more_within(30, if is_needed { STARVED_LIMIT } else { FREEZE_LIMIT }).await
+            };
+            let result = tokio::select! {
+                biased;
+                failed = starve(scenario, from, victim) => failed,
+                served = served => served.context("clients wait too long"),
+            };
+            signal(scenario, from, victim, Signal::SIGCONT)?;
+            result?;
+            println!("clients were served after {:.1?}", began.elapsed());
+            verb.end(SWITCHOVER_TIMEOUT).await?;
+        }
         Fault::AgentDies { place, role } => {
             let host = host(scenario, from, role)?;
             if place == "side.aborted" {
@@ -254,7 +293,8 @@ pub fn load(number: i32) -> ledger::Options {
 
 /// Starts the command that moves writes away from a cluster.
 pub fn begin(scenario: &Scenario, from: Side) -> Running {
-    scenario.fleet.begin(&[verb(from), &scenario.fleet.name, "--accept", ACCEPT_WATCHED])
+    // A logical copy to a managed server changes the OIDs of types.
+    scenario.fleet.begin(&[verb(from), &scenario.fleet.name, "--accept", &format!("{ACCEPT_WATCHED},types")])
 }
 
 fn host(scenario: &Scenario, from: Side, role: HostRole) -> Result<String> {
@@ -300,9 +340,18 @@ pub async fn dies(scenario: &mut Scenario, process: &str, place: &str, verb: Run
     verb.end(SWITCHOVER_TIMEOUT).await.map(drop)
 }
 
+/// Returns only an error.
+async fn starve(scenario: &Scenario, from: Side, victim: Victim) -> Result<()> {
+    for (sent, duration) in STARVED_CYCLE.into_iter().cycle() {
+        signal(scenario, from, victim, sent)?;
+        tokio::time::sleep(duration).await;
+    }
+    Ok(())
+}
+
 fn signal(scenario: &Scenario, from: Side, victim: Victim, signal: Signal) -> Result<()> {
     match victim {
-        Victim::Coordinator => bail!("a coordinator that is held stands for a frozen one"),
+        Victim::Coordinator => scenario.fleet.signal_member(1, signal),
         Victim::Agent(role) => scenario.fleet.signal_agent(&host(scenario, from, role)?, signal),
         Victim::Pooler => scenario.fleet.poolers[0].poolers[0].signal(signal),
         Victim::Source => scenario.leader(from).signal_all(signal),

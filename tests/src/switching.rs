@@ -23,11 +23,28 @@ use crate::scenario::{LIMIT, Options, Scenario};
 pub const ACCEPT: &str = "materialized-views";
 /// The same for scenarios in which a [`SideWatch`] connects to the servers without a pooler.
 pub const ACCEPT_WATCHED: &str = "materialized-views,direct-clients";
+/// What a switchover asks for after DDL that creates a type, or a constraint with a function.
+const AFTER_DDL: [&str; 2] = ["types", "apply-privileges"];
 /// Timeout for a switchover, including everything before the pause.
 pub const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Traffic settings with deadlines below the defaults, for scenarios that wait for one to expire.
 pub const SHORT_DEADLINES: [(&str, &str); 3] = [("acquire", "\"1s\""), ("hold", "\"6s\""), ("tries", "2")];
+
+/// Runs a switchover's command with a value of `--accept`, and again with what it asks for because of a scenario's DDL.
+/// Earlier releases do not know those values.
+pub async fn accepting_ddl<F: Future<Output = Result<Ran>>>(
+    accept: &str,
+    run: impl Fn(String) -> F,
+) -> Result<Ran> {
+    let ran = run(accept.to_owned()).await?;
+    let offered = ran.text();
+    let values = offered.split("--accept ").skip(1).filter_map(|rest| rest.split([' ', '"', '\n']).next());
+    if ran.code == 0 || !values.flat_map(|values| values.split(',')).any(|value| AFTER_DDL.contains(&value)) {
+        return Ok(ran);
+    }
+    run(format!("{accept},{}", AFTER_DDL.join(","))).await
+}
 
 /// Returns the command that moves writes away from this cluster.
 pub fn verb(from: Side) -> &'static str {
@@ -164,16 +181,19 @@ impl Scenario {
 
     /// Runs the command that moves writes away from a cluster, whatever its result.
     pub async fn try_switch(&self, from: Side) -> Result<Ran> {
-        self.fleet
-            .begin(&[verb(from), &self.fleet.name, "--accept", self.accept()])
-            .end(SWITCHOVER_TIMEOUT)
-            .await
+        self.run_switch(&[verb(from), &self.fleet.name]).await
     }
 
     /// Runs a switchover away from `from` with `--dry-run`.
     pub async fn dry_run(&self, from: Side) -> Result<Ran> {
-        let arguments = [verb(from), &self.fleet.name, "--dry-run", "--accept", self.accept()];
-        self.fleet.begin(&arguments).end(SWITCHOVER_TIMEOUT).await
+        self.run_switch(&[verb(from), &self.fleet.name, "--dry-run"]).await
+    }
+
+    async fn run_switch(&self, arguments: &[&str]) -> Result<Ran> {
+        let run = |accept: String| {
+            self.fleet.begin(&[arguments, &["--accept", &accept]].concat()).end(SWITCHOVER_TIMEOUT)
+        };
+        accepting_ddl(self.accept(), run).await
     }
 
     /// Waits until every entry of every pooler points to that cluster's primary, and none is paused.

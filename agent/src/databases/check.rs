@@ -1,6 +1,8 @@
 //! Tests that a primary can replicate one more database.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::ddl::APPLIED_CODE;
+use pgleap_postgres::hazards::MIXED_OWNERS;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::upstream;
 use pgleap_system::error::{Result, WithContext, required};
@@ -23,7 +25,7 @@ const TOO_LOW: &str = "SELECT name, needed FROM (SELECT count(*) FROM pg_subscri
 
 /// Why creating pgleap's objects could break a restore or a subscription. A restore creates event triggers last.
 ///
-/// Before version 16 (`$2`), apply workers run a table owner's functions as superuser. `CREATEDB` alone must not get a role
+/// Before version 16 (`$2`), apply workers run a table owner's functions with more privileges. `CREATEDB` alone must not get a role
 /// that far.
 const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity \
       WHERE datname = current_database() AND application_name = 'pg_restore') \
@@ -34,7 +36,7 @@ const OBSTACLE: &str = "SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_activity \
     WHEN $2 AND NOT EXISTS (SELECT FROM pg_database d, pg_database replicated WHERE d.datname = current_database() \
         AND replicated.datname::text = ANY ($3) AND has_database_privilege(d.datdba, replicated.oid, 'CREATE')) \
     THEN 'its owner cannot create schemas in any replicated database, \
-    and could run code as superuser on PostgreSQL 15 or older' END";
+    and could run code as the apply worker of PostgreSQL 15 or older' END";
 
 /// The subscriber's temporary names have the prefix.
 pub(super) fn name(database: &Database<'_>) -> Result<()> {
@@ -64,8 +66,28 @@ pub(super) async fn publisher(database: &Database<'_>, server: &Session) -> Resu
         Some(obstacle) => {
             Err(refusal(obstacle).with_hint("To copy it anyway, run \"pgleap database replicate\"."))
         }
-        None => Ok(()),
+        None => code(database).await,
     }
+}
+
+/// Refuses code that a subscriber before version 16 would run with other owners' privileges. Once pgleap's event triggers
+/// are installed, they refuse more of it.
+pub(super) async fn code(database: &Database<'_>) -> Result<()> {
+    let subscriber = required(&database.view.other().node, "node")?;
+    if !database.request.is_automatic || PgVersion(subscriber.major).has(Feature::ApplyAsOwner) {
+        return Ok(());
+    }
+    let session = sql::connect(database.node(), database.name()).await?;
+    let sql = format!(
+        "SELECT name FROM ({}) AS code WHERE EXISTS ({MIXED_OWNERS}) LIMIT 1",
+        session.expand(APPLIED_CODE)
+    );
+    let Some(row) = session.query_opt(&sql, &[]).await.with_context(|| database.context())? else {
+        return Ok(());
+    };
+    let harm =
+        format!("the subscriber would run {} with the privileges of other owners", row.get::<_, &str>(0));
+    Err(refusal(harm).with_hint("If you trust that role, run \"pgleap database replicate\"."))
 }
 
 pub(super) async fn subscriber(database: &Database<'_>, server: &Session) -> Result<()> {

@@ -187,6 +187,7 @@ impl<'a> Database<'a> {
 
     fn marker(&self, database: &str) -> CreateMarkerStep {
         let cluster = &self.view.cluster;
+        let old = cluster.old_leader.as_ref().and_then(|old| old.node.as_ref());
         CreateMarkerStep(CreateMarker {
             node: Some(self.node().clone()),
             tag: cluster.tag.clone(),
@@ -194,12 +195,8 @@ impl<'a> Database<'a> {
             databases: vec![database.to_owned()],
             inherited: false,
             is_cloned: false,
-            remote_major: cluster
-                .old_leader
-                .iter()
-                .flat_map(|old| &old.node)
-                .find(|old| old.is_remote())
-                .map_or(0, |old| old.major),
+            remote_major: old.filter(|old| old.is_remote()).map_or(0, |old| old.major),
+            old_major: old.map_or(0, |old| old.major),
             ddl: DdlPolicy::Carry.into(),
             logins: vec![cluster.old_login.clone(), cluster.new_login.clone()],
             manual_resync: self.request.manual_resync,

@@ -26,6 +26,7 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     database.protect_slots().await?;
     check_name(database, server).await?;
     database.install(database.name()).await?;
+    super::check::code(database).await?;
     database.create_slot().await
 }
 

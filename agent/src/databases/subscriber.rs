@@ -111,6 +111,7 @@ pub(super) async fn create(database: &Database<'_>, server: &Session) -> Result<
     database.execute(&session, &release).await?;
     ddl::mute_triggers(&session, &view.cluster.tag, true).await?;
     ddl::maintain(&session, &view.cluster.tag, false).await?;
+    ddl::maintain_worker(&session, &view.cluster.tag, false).await?;
     continuity::begin_one(cx, view.node(), &database.upstream.slot)
 }
 

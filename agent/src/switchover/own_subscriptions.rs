@@ -228,7 +228,8 @@ async fn enable_in_one_transaction(view: &View, databases: &[&Database]) -> Resu
 /// Enables the subscriptions of these databases as close together as possible.
 async fn enable(view: &View, databases: &[&Database]) -> Result<()> {
     mute_triggers(view, databases, true).await?;
-    let confine = databases.iter().map(|database| ddl::confine_worker(&database.session, &view.cluster.tag));
+    let confine =
+        databases.iter().map(|database| ddl::maintain_worker(&database.session, &view.cluster.tag, false));
     try_join_all(confine).await?;
     let node = view.node();
     if !node.is_remote() && !node.pglogical && !PgVersion(node.major).has(Feature::PerSubscriptionRetry) {

@@ -60,7 +60,12 @@ fn rows_of_an_extension_script_arrive_once() {
             ("units.control", "default_version = '1'"),
             (
                 "units--1.sql",
-                "CREATE TABLE unit (id int PRIMARY KEY, v float); INSERT INTO unit VALUES (1, random())",
+                "CREATE TABLE unit (id int PRIMARY KEY, v float); INSERT INTO unit VALUES (1, random());
+                 CREATE TABLE unit_log (id uuid PRIMARY KEY DEFAULT gen_random_uuid());
+                 CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql
+                   AS 'BEGIN INSERT INTO public.unit_log DEFAULT VALUES; RETURN NULL; END';
+                 CREATE TRIGGER log AFTER INSERT ON unit FOR EACH ROW EXECUTE FUNCTION log();
+                 ALTER TABLE unit ENABLE ALWAYS TRIGGER log",
             ),
             (
                 "units--1--2.sql",

@@ -1,6 +1,7 @@
 //! No role can use pgleap's parameters to make the clusters differ unnoticed.
 
-use pgleap_postgres::hazards::{APPLIED_FUNCTIONS, CODE_AUTHORS};
+use pgleap_common::statements::ddl::APPLIED_CODE;
+use pgleap_postgres::hazards::CODE_AUTHORS;
 use pgleap_proto::traffic::Side;
 use pgleap_system::error::Code;
 
@@ -123,7 +124,11 @@ fn code_that_an_apply_worker_runs_is_found() {
         assert_eq!(server.sql("app", CODE_AUTHORS), "PUBLIC\nclient\n");
         let expected = names.map(|name| format!("{name}(integer) (owner client)\n"));
         assert_eq!(
-            server.sql("app", &pgleap_common::pg_version::PgVersion(15).sql(APPLIED_FUNCTIONS)),
+            server.sql(
+                "app",
+                &pgleap_common::pg_version::PgVersion(15)
+                    .sql(&format!("SELECT name FROM ({APPLIED_CODE}) AS code"))
+            ),
             expected[..3].concat()
         );
     });

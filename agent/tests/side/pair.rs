@@ -234,6 +234,7 @@ fn create_marker_in(node: &Node, inherited: bool, databases: &[&str]) -> Kind {
         logins: vec!["follower".into()],
         manual_resync: true,
         remote_major: 0,
+        old_major: 0,
     })
 }
 

@@ -17,6 +17,14 @@ pub fn run_strictly(server: &Cluster, name: &str, script: &str) {
     succeeded(name, psql.output().unwrap());
 }
 
+/// Runs statements that have to fail, and returns the error.
+pub fn refusal(server: &Cluster, statements: &str) -> String {
+    let mut psql = server.command("psql");
+    let output = psql.args(["-X", "-q", "-d", "app", "-c", statements]).output().unwrap();
+    assert!(!output.status.success(), "not refused: {statements}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
 #[test]
 fn every_case_leaves_both_clusters_equal_in_both_directions() {
     scenario("replay::every_case_leaves_both_clusters_equal_in_both_directions", async || {
@@ -158,9 +166,19 @@ fn forced_row_security_is_suspended_for_the_apply_worker_only() {
         // A function of the other role's table could read through the view.
         pair.old.sql(
             "app",
-            "CREATE VIEW a.v AS TABLE a.m; ALTER VIEW a.v OWNER TO client; CREATE ROLE stranger; \
-             CREATE TABLE a.own (id int PRIMARY KEY); ALTER TABLE a.own OWNER TO stranger",
+            "CREATE ROLE stranger; CREATE TABLE a.own (id int PRIMARY KEY); \
+             SET ROLE client; CREATE TEMP VIEW v AS TABLE a.m; CREATE MATERIALIZED VIEW a.stored AS SELECT 1; \
+             RESET ROLE; ALTER TABLE a.own OWNER TO stranger; ALTER TABLE a.own OWNER TO CURRENT_USER",
         );
+        pair.old.sql("app", "SET ROLE client; CREATE VIEW a.v AS TABLE a.m");
+        let refusal = refusal(&pair.old, "ALTER TABLE a.own OWNER TO stranger");
+        assert!(refusal.contains("without FORCE ROW LEVEL SECURITY on a.m"), "{refusal}");
+        pair.old.sql("app", "INSERT INTO a.m VALUES (61)");
+        check_same(&pair, Side::Old, "after the refusal");
+
+        // No agent replicates the membership here.
+        pair.old.sql("app", "CREATE ROLE heir IN ROLE client; ALTER TABLE a.own OWNER TO heir");
+        arrived(&pair, Side::Old, "an owner who is no member on the subscriber");
         pair.old.sql("app", "INSERT INTO a.m VALUES (60)");
         let is_refused = async || pair.new.log().contains("relation with row-level security enabled");
         crate::support::eventually("the refusal", is_refused).await;

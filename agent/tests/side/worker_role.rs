@@ -9,7 +9,7 @@ use pgleap_proto::traffic::Side;
 use crate::ddl::{arrived, check_same};
 use crate::definitions::found;
 use crate::pair::{Pair, SCHEMA, TAG, server};
-use crate::replay::run_strictly;
+use crate::replay::{refusal, run_strictly};
 use crate::scenario;
 use crate::support::eventually;
 
@@ -113,7 +113,7 @@ fn every_change_is_applied_and_nothing_remains() {
         check_same(&pair, Side::New, "while the old cluster subscribes");
 
         pair.switch(Side::New).await;
-        pair.old.sql("app", &ddl::maintain(TAG, true));
+        pair.old.sql("app", &ddl::maintain_worker(TAG, true));
         let held = format!(
             "SELECT count(*) FROM (SELECT refobjid FROM pg_shdepend WHERE deptype = 'a' UNION ALL \
              SELECT relowner FROM pg_class UNION ALL SELECT member FROM pg_auth_members) AS held(role) \
@@ -237,5 +237,62 @@ fn owner_has_what_it_revoked_from_itself_only_on_the_subscriber() {
         let may = "SELECT has_table_privilege('other', 'ledger', 'UPDATE'), has_table_privilege('other', 'ledger', 'DELETE')";
         assert_eq!(pair.new.sql("app", may), "t|f\n");
         check_same(&pair, Side::New, "after the switchover");
+    });
+}
+
+#[test]
+fn new_author_of_code_needs_a_superusers_consent() {
+    scenario("worker_role::new_author_of_code_needs_a_superusers_consent", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", "GRANT CREATE ON SCHEMA public TO client");
+        let as_client = |statements: &str| format!("SET SESSION AUTHORIZATION client; {statements}");
+        let objects = "CREATE TABLE mine (id int PRIMARY KEY); \
+            CREATE FUNCTION f(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1'; \
+            CREATE FUNCTION diff(int, int) RETURNS float8 LANGUAGE sql IMMUTABLE AS 'SELECT 1.0::float8'";
+        pair.new.sql("app", &as_client(objects));
+        let add = "ALTER TABLE mine ADD CHECK (f(id) > 0)";
+        for statements in [
+            add,
+            "CREATE INDEX ON mine (f(id))",
+            "CREATE TABLE later (id int, n int GENERATED ALWAYS AS (f(id)) STORED)",
+            "CREATE TABLE later (id int) PARTITION BY RANGE (f(id))",
+            "CREATE DOMAIN later AS int CHECK (f(VALUE) > 0)",
+            "CREATE TYPE later AS RANGE (subtype = int, subtype_diff = diff)",
+            "ALTER TABLE mine ADD CHECK (query_to_xml('SELECT', true, true, '') IS NOT NULL)",
+            &format!("CREATE TEMP TABLE first (id int CHECK (f(id) > 0)); COMMIT; {add}"),
+            &format!("SET pgleap.since = 1000000; {add}"),
+            &format!("SET pgleap.local = on; {add}"),
+        ] {
+            let refusal = refusal(&pair.new, &as_client(statements));
+            assert!(refusal.contains("(owner client) with the privileges of"), "{statements}: {refusal}");
+        }
+        // Its index stays, and must not count as accepted.
+        let mut psql = pair.new.command("psql");
+        psql.args([
+            "-X",
+            "-d",
+            "app",
+            "-c",
+            &as_client(""),
+            "-c",
+            "CREATE INDEX CONCURRENTLY ON mine (f(id))",
+        ]);
+        assert!(!psql.output().unwrap().status.success());
+        pair.new.sql("app", &as_client("REINDEX TABLE mine; REINDEX INDEX mine_f_idx"));
+        refusal(&pair.new, &as_client(add));
+        pair.new
+            .sql("app", &as_client("CREATE MATERIALIZED VIEW m AS TABLE mine; CREATE INDEX ON m (f(id))"));
+        pair.new.sql("app", &as_client("CREATE TABLE plain (id int PRIMARY KEY CHECK (id > 0))"));
+
+        pair.new.sql("app", &format!("SET ROLE client; {add}"));
+        pair.new.sql("app", &as_client("CREATE INDEX accepted ON mine (f(id)); INSERT INTO mine VALUES (1)"));
+        arrived(&pair, Side::New, "accepted code");
+
+        // The operator has accepted that role's code for this switchover.
+        pair.switch(Side::New).await;
+        pair.new.sql("app", &format!("SET transaction_read_only = off; {}", ddl::maintain(TAG, false)));
+        pair.switch(Side::Old).await;
+        pair.new.sql("app", &as_client("CREATE INDEX another ON mine (f(id), id)"));
     });
 }

@@ -17,7 +17,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 24;
+pub const VERSION: i32 = 25;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -38,9 +38,14 @@ pub const GAP: &str = "GAP";
 /// The tag of a row that stands for a script of `pgleap ddl run`, or for maintenance that was undone.
 pub const MAINTENANCE: &str = "MAINTENANCE";
 
+/// A query for the code of ordinary roles that an apply worker runs: their functions in constraints, indexes, partition
+/// keys, generated columns and range types, and built-in functions with effects in their constraints. Its columns are a
+/// description, the role, and the transactions that have added its uses.
+pub const APPLIED_CODE: &str = include_str!("ddl/applied_code.sql");
+
 const BASE: &str = include_str!("ddl/base.sql");
 /// The scripts that [`migrate::update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 39] = [
+const FUNCTIONS: [&str; 40] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -59,6 +64,7 @@ const FUNCTIONS: [&str; 39] = [
     include_str!("ddl/search_paths.sql"),
     include_str!("ddl/extensions.sql"),
     include_str!("ddl/local.sql"),
+    include_str!("ddl/refusals.sql"),
     include_str!("ddl/capture.sql"),
     include_str!("ddl/sandbox.sql"),
     include_str!("ddl/workers.sql"),
@@ -174,6 +180,7 @@ fn fill(script: &str, schema: &str, subscriptions: [&str; 2]) -> String {
     let replayed_settings = REPLAYED_SETTINGS.split_whitespace().map(setting).collect::<Vec<_>>().join(", ");
     let mut values = HashMap::from([
         ("list_tables", include_str!("ddl/list.sql").trim_end().to_owned()),
+        ("applied_code", APPLIED_CODE.trim_end().to_owned()),
         ("mute_event_triggers", super::event_triggers::mute_if(IS_INSTALLED)),
         ("settings", SETTINGS.to_owned()),
         ("portable", PORTABLE.to_owned()),
@@ -300,6 +307,15 @@ pub fn release_worker(schema: &str) -> String {
     format!("SELECT {}.release_worker()", ident(schema))
 }
 
+/// Does on a primary whichever of the two is due.
+pub fn maintain_worker(schema: &str, is_publisher: bool) -> String {
+    if is_publisher {
+        format!("{} WHERE NOT {}.is_subscriber()", release_worker(schema), ident(schema))
+    } else {
+        confine_worker(schema)
+    }
+}
+
 /// The beginning of that role's name. The database's OID follows.
 pub fn worker_prefix(schema: &str) -> String {
     format!("{schema}_apply_")
@@ -319,10 +335,11 @@ mod tests {
             Policy::Carry,
             true,
         );
-        let migration = migrate::replace_first("pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
+        let migration =
+            migrate::replace_first(PgVersion(15), "pgleap_ab12cd", ["pgleap_ab12cd", "pgleap_ab12cd_r"]);
         let migration = migration
             + &migrate::update(Access::Restricted, PgVersion(15), "pgleap_ab12cd", ["a", "a_r"], "");
-        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable old_major version functions waiting";
+        let keys = "schema subscriptions logins policy later on_ settings replayed start_ name} identifier unusable placeholder auto_ list_ loading lock lost publishable portable old_major version functions waiting applied";
         for key in keys.split(' ').map(|key| format!("{{{key}")) {
             assert!(!script.contains(&key) && !migration.contains(&key), "{key}");
         }

@@ -25,6 +25,8 @@ pub(super) const DIFFERING_ROWS: &str = "differing-rows";
 
 /// The value of `--accept` for a minor release that can lose changes, without a recent validation.
 pub(super) const UNVALIDATED: &str = "unvalidated";
+/// The value of `--accept` for types whose OIDs differ.
+pub(super) const TYPES: &str = "types";
 /// How long a validation counts as recent.
 const RECENT_VALIDATION: Duration = Duration::from_secs(3600);
 /// Longest wait for the validation results of one agent.
@@ -98,8 +100,11 @@ impl Api {
             return Vec::new();
         }
         let plan = &operation.plan;
+        // No replicated statement changes an OID, so that needs no second look.
         let blocks = |found: &Compared| {
-            !evaluate_schemas(Ok(found.clone()), &plan.cluster, plan.records_schema(), accepted).is_empty()
+            let blockers =
+                evaluate_schemas(Ok(found.clone()), &plan.cluster, plan.records_schema(), accepted);
+            blockers.iter().any(|blocker| blocker.accept != [TYPES])
         };
         let compared = Box::pin(self.compare_schemas(operation, topology, &blocks)).await;
         if let Err(error) = &compared {
@@ -265,6 +270,16 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool
     Some(blocker(error, Some(DIFFERING_ROWS), tables))
 }
 
+fn other_oids(differences: &[Difference]) -> Option<Blocker> {
+    let types = Vec::from_iter(differences.iter().filter(|one| one.class == Class::OtherOid));
+    let names =
+        types.iter().map(|one| format!("{} in database \"{}\"", one.object.name, one.object.database));
+    let error = Diagnostic::new(Code::SchemasDiffer, "some types have other OIDs on the other cluster")
+        .with_detail("A client that has cached such an OID gets errors, or text instead of the type.")
+        .with_hint("Restart the applications that use these types right after the writes have moved. \"pgleap diff\" lists all.");
+    (!types.is_empty()).then(|| blocker(error, Some(TYPES), first_items(names, types.len())))
+}
+
 /// Empty only if the comparison is complete and found nothing that blocks a switchover.
 ///
 /// If the operation has not `recorded` the schemas at the conversion, every difference is unexplained, even one that
@@ -296,7 +311,8 @@ fn evaluate_schemas(
         .iter()
         .filter(|one| one.blocks_switchover() && (recorded || one.class != Class::Unexplained))
         .collect();
-    let mut blockers = Vec::new();
+    let mut blockers =
+        Vec::from_iter(other_oids(&differences).filter(|_| !accepted.iter().any(|value| value == TYPES)));
     for value in accepted.iter().filter(|value| value.starts_with(accept::PREFIX)) {
         match accept::find(value, &values) {
             Ok(object) => blocking.retain(|one| one.object != *object),
@@ -386,6 +402,7 @@ mod tests {
             (table(Class::Unexplained), Code::SchemasDiffer, "ddl:public.t", "table public.t"),
             (table(Class::Missing), Code::SchemasDiffer, "ddl:public.t", "lacks"),
             (found(&many), Code::SchemasDiffer, "ddl", "2 more"),
+            (table(Class::OtherOid), Code::SchemasDiffer, "types", "public.t in database"),
         ] {
             let blockers = evaluate_schemas(compared, "shop", true, &[]);
             assert_eq!(summary(&blockers), [(code, accept.to_owned())]);

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use jiff::tz::TimeZone;
 use pgleap_common::synchronous;
 use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
 use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
-use super::blockers::blocker;
+use super::blockers::{blocker, first_items};
 use pgleap_core::apply_health::{NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
-use pgleap_core::check::{DIRECT_CLIENTS, Group, Logins, direct_clients};
+use pgleap_core::check::{Arisen, DIRECT_CLIENTS, Group, Logins, arisen, direct_clients};
+use pgleap_core::fleet::parse_cached;
 use pgleap_core::plan::{Side, TrafficTopology, by_host};
 
 /// The source archives its WAL, and the target does not.
@@ -24,7 +26,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before clients that seem to be direct are checked again: a pooler may have closed a session between
 /// two replies.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// A blocker asks for its direct clients by name up to this length. All values of a request may have 300 bytes.
+/// A blocker asks for its direct clients by name up to this length. All values of a request may have 400 bytes.
 const MAX_NAMES_BYTES: usize = 180;
 
 impl Api {
@@ -53,6 +55,20 @@ impl Api {
             direct_clients(&source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
         again.retain(|group, _| first.contains_key(group));
         Ok(consent(&again))
+    }
+
+    /// The harms that the source has gained since the start.
+    pub(super) fn arisen_harms(&self, cluster: &str, source: &ServerFacts) -> Vec<Blocker> {
+        let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
+        let waivers =
+            fleet.as_ref().and_then(|fleet| fleet.cluster(cluster)).map(|cluster| &cluster.waivers[..]);
+        let today = TimeZone::UTC.to_datetime(self.raft.now()).date();
+        let to_blocker = |Arisen { check, message, hint, objects }| {
+            let (error, total) =
+                (Diagnostic::new(Code::ReplicationHazard, message).with_hint(hint), objects.len());
+            blocker(error, Some(check), first_items(objects.into_iter(), total))
+        };
+        arisen(source, waivers.unwrap_or_default(), today).into_iter().map(to_blocker).collect()
     }
 
     /// Facts about every declared pooler whose agent responds.

@@ -1,17 +1,17 @@
 //! The values of `--accept`, and what each costs. The test generates `docs/consents.md`.
 
 use pgleap_core::apply_health::{CONFLICTS, DDL, LAG, NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
-use pgleap_core::check::DIRECT_CLIENTS;
+use pgleap_core::check::{APPLY_PRIVILEGES, DIRECT_CLIENTS, REPLICA_IDENTITY};
 use pgleap_core::state::READS;
 use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, NEW_DATABASES, SUBSCRIPTIONS, UNLOGGED_TABLES};
 
-use super::comparisons::{DIFFERING_ROWS, UNVALIDATED};
+use super::comparisons::{DIFFERING_ROWS, TYPES, UNVALIDATED};
 use super::configuration::{AUTHENTICATION, PATRONI_SETTINGS, SETTINGS};
 use super::consents::{NO_ARCHIVE, POOLER_LOGINS};
 use super::unreplicated::MATERIALIZED_VIEWS;
 
 /// Those of a switchover or rollback.
-const SWITCHOVER: [(&str, &str); 20] = [
+const SWITCHOVER: [(&str, &str); 23] = [
     (
         LARGE_OBJECTS,
         "Large objects written since the conversion or the latest switchover are missing or outdated",
@@ -28,6 +28,12 @@ const SWITCHOVER: [(&str, &str); 20] = [
         DDL,
         "The schemas are not compared, and DDL that was not replayed stays missing. `ddl:NAME` accepts one object",
     ),
+    (TYPES, "Clients that have cached the OID of such a type fail until they are restarted"),
+    (
+        APPLY_PRIVILEGES,
+        "Until the operation ends, the owners of the named code can read and change the other owners' tables on the subscriber",
+    ),
+    (REPLICA_IDENTITY, "An UPDATE or DELETE may have changed another row of the named tables"),
     (DIFFERING_ROWS, "The rows that a validation found to differ stay so"),
     (UNVALIDATED, "Changes that a bug of that minor release has lost go unnoticed"),
     (

@@ -159,6 +159,7 @@ impl Api {
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.splice(..0, uninspected);
             blockers.extend(consents);
+            blockers.extend(self.arisen_harms(&operation.plan.cluster, &source));
             let versions = [&source].into_iter().chain(&target).map(|server| server.version_num);
             blockers.extend(self.unvalidated_release(operation, topology, Vec::from_iter(versions)).await);
             blockers.extend(target.iter().flat_map(|target| match to {

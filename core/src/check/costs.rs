@@ -32,7 +32,7 @@ pub const WARNINGS: &[(&str, &str)] = &[
     ("minor-faults", "A switchover or rollback needs a validation from the last hour"),
     (
         "old-major",
-        "Fewer safeguards. Before the fix of CVE-2020-25695, a role that can create objects can become a superuser",
+        "Fewer safeguards. CVE-2020-25695, which that server has with or without pgleap, can also be used through replicated DDL",
     ),
     ("other-replication", "A subscription that is not connected now may stop at pgleap's tables"),
     ("patroni-members", "The operation stops if Patroni promotes that member"),
@@ -87,6 +87,10 @@ pub const HARMS: &[(&str, &str)] = &[
         "`ALWAYS` and `REPLICA` event triggers neither audit nor prevent DDL that runs in replica mode",
     ),
     ("old-major", "A byte above 127 in a `\"char\"` column stops replication, or comes back as a backslash"),
+    (
+        "pglogical",
+        "An UPDATE of a row with a long key ends replication. With `csvlog`, the log can show the replication password",
+    ),
     (
         "replica-identity",
         "An UPDATE or DELETE may change another row on the subscriber, and only `validate` finds that",

@@ -2,6 +2,7 @@
 //!
 //! Each check has its own file in `checks/`; [`TABLE`] lists them.
 
+mod arisen;
 mod checks;
 mod cloning;
 pub mod costs;
@@ -19,6 +20,7 @@ mod releases;
 mod sql_only;
 mod waivers;
 
+pub use arisen::{APPLY_PRIVILEGES, Arisen, REPLICA_IDENTITY, arisen};
 pub(crate) use checks::certificates;
 pub use checks::{TABLE, archives_nothing, can_lose_changes, changes_characters, files_needed};
 pub(crate) use cloning::Cloning;

@@ -54,9 +54,8 @@ fn with_waiver_hint(Candidate { mut finding, is_waivable }: Candidate) -> Findin
 
 /// Whether the waiver applies to a finding.
 fn covers(waiver: &WaiverSpec, finding: &Finding) -> bool {
-    finding.check == waiver.check
+    waiver.covers(&finding.check, &finding.subject)
         && matches!(finding.severity(), Severity::Warning | Severity::Error)
-        && (waiver.subject.is_empty() || waiver.subject == finding.subject)
 }
 
 fn without_effect(waiver: &WaiverSpec) -> Finding {

@@ -48,7 +48,7 @@ pub(super) fn differences(
         let texts = of_both(aspect);
         match (aspect, texts.contains(&None)) {
             ("oid", false) => {
-                add(Class::Notice, what, texts, "clients that cache it need a restart after a switchover")
+                add(Class::OtherOid, what, texts, "clients that cache it need a restart after a switchover")
             }
             ("owner" | "privileges", false) => add(serious, what, texts, ""),
             ("version" | "system privileges", _) => add(Class::Notice, what, texts, ""),

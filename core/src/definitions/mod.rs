@@ -34,7 +34,9 @@ pub enum Class {
     BlocksRollback,
     /// Changed as maintenance. Nothing has to be done.
     Maintenance,
-    /// A usual result of an upgrade, such as an updated extension or the OID of a new type.
+    /// A type has another OID, which clients may have cached.
+    OtherOid,
+    /// A usual result of an upgrade, such as an updated extension.
     Notice,
 }
 
@@ -47,7 +49,7 @@ impl Class {
             Class::Unexplained => "unexplained",
             Class::BlocksRollback => "closes-way-back",
             Class::Maintenance => "maintenance",
-            Class::Notice => "notice",
+            Class::OtherOid | Class::Notice => "notice",
         }
     }
 }

@@ -18,6 +18,13 @@ pub struct WaiverSpec {
     pub until: Date,
 }
 
+impl WaiverSpec {
+    /// Whether it is about the findings of this check and subject, even if it has expired.
+    pub fn covers(&self, check: &str, subject: &str) -> bool {
+        self.check == check && (self.subject.is_empty() || self.subject == subject)
+    }
+}
+
 pub(super) fn waiver(mut section: Section<'_, '_>) -> WaiverSpec {
     let check = section.text("check", "\"large-objects\"");
     let subject = section.optional_text("subject", "'database \"app\"'").unwrap_or_default();

@@ -2,6 +2,7 @@
 //! pg_upgrade.
 
 use pgleap_common::pg_version::Feature;
+use pgleap_common::statements::ddl::APPLIED_CODE;
 use pgleap_proto::agent::{CureFacts, DatabaseFacts, ExtensionContent, ExtensionFacts};
 use pgleap_proto::handover::MAX_UNLOGGED_BYTES;
 use pgleap_proto::step::CollationVersion;
@@ -13,8 +14,8 @@ use tokio_postgres::Row;
 use super::refusals;
 use crate::extensions::content_of_extensions;
 use crate::hazards::{
-    APPLIED_FUNCTIONS, CODE_AUTHORS, FORCED_ROW_SECURITY, MIXED_OWNERS, REPLICA_TRIGGERS, UNLOGGED,
-    UNQUALIFIED_FUNCTIONS, unreplicable_tables,
+    CODE_AUTHORS, FORCED_ROW_SECURITY, MIXED_OWNERS, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
+    unreplicable_tables,
 };
 use crate::sql::Session;
 use crate::{collations, large_objects, neighbors, unlogged};
@@ -100,6 +101,11 @@ pub(super) async fn fill(
     }
     if !for_switchover {
         add_prerequisites(&session, facts).await?;
+    } else if !session.uses_pglogical() {
+        facts.refusals.extend(refusals::ALIKE_ROWS.ask(&session).await?);
+        if !session.version().has(Feature::ApplyAsOwner) {
+            add_applied_code(&session, facts).await?;
+        }
     }
     neighbors::foreign_servers(&session).await
 }
@@ -133,8 +139,7 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.generated_identity = names(session, GENERATED_IDENTITY).await?;
     facts.refused_columns = names(session, REFUSED_COLUMNS).await?;
     facts.replica_triggers = names(session, REPLICA_TRIGGERS).await?;
-    facts.applied_functions = names(session, APPLIED_FUNCTIONS).await?;
-    facts.mixed_owners = names(session, MIXED_OWNERS).await?;
+    add_applied_code(session, facts).await?;
     facts.code_authors = names(session, CODE_AUTHORS).await?;
     facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;
@@ -154,6 +159,12 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     let (publications, fixes) = with_fixes(session, ALL_TABLES_PUBLICATIONS).await?;
     facts.all_tables_publications = publications;
     facts.cures.extend(fixes);
+    Ok(())
+}
+
+async fn add_applied_code(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
+    facts.applied_functions = names(session, APPLIED_CODE).await?;
+    facts.mixed_owners = names(session, MIXED_OWNERS).await?;
     Ok(())
 }
 

@@ -23,15 +23,25 @@ WITH RECURSIVE holds (part, whole) AS @materialized() (
 }
 pub(super) use with_type_parts;
 
-struct Query {
+pub(super) struct Query {
     name: &'static str,
     /// The query applies only to servers older than this major version.
     below: u32,
     sql: &'static str,
 }
 
+impl Query {
+    pub(super) async fn ask(&self, session: &Session) -> Result<Option<Refusal>> {
+        let items = names(session, self.sql).await?;
+        Ok((!items.is_empty()).then(|| Refusal { question: self.name.to_owned(), items }))
+    }
+}
+
+pub(super) const ALIKE_ROWS: Query =
+    Query { name: "alike-rows", below: u32::MAX, sql: crate::hazards::ALIKE_ROWS };
+
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 17] = [
+const QUERIES: [Query; 18] = [
     Query {
         name: "session-libraries",
         below: u32::MAX,
@@ -41,7 +51,21 @@ const QUERIES: [Query; 17] = [
                 AND (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolcanlogin))
                 AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
     },
-    Query { name: "alike-rows", below: u32::MAX, sql: crate::hazards::ALIKE_ROWS },
+    ALIKE_ROWS,
+    // A value is moved out of line only from a row of 2 kB, and only after all longer ones.
+    Query {
+        name: "long-keys",
+        below: 10,
+        sql: "SELECT format('%s.%I.%I', relnamespace::regnamespace, relname, attname)
+              FROM pg_class c JOIN pg_index ON indrelid = c.oid
+                JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY (indkey)
+              WHERE c.oid >= 16384 AND relpersistence = 'p'
+                AND relnamespace::regnamespace::text !~ '^(pgleap_|pglogical$)'
+                AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END
+                AND attstorage IN ('x', 'e') AND (atttypmod < 0 OR 4::bigint * atttypmod * relnatts > 2000)
+                AND pg_relation_size(nullif(reltoastrelid, 0)) > 0
+              ORDER BY 1",
+    },
     Query { name: "owner-privileges", below: u32::MAX, sql: crate::hazards::OWNERS_WITHOUT_PRIVILEGES },
     Query {
         name: "hash-indexes",
@@ -221,10 +245,7 @@ pub(super) async fn find(session: &Session, major: u32) -> Result<Vec<Refusal>> 
     let partitions = PARTITION_QUERIES.iter().filter(|_| major >= 10);
     let questions = QUERIES.iter().chain(partitions).chain(FILE_QUERIES.iter().filter(|_| reads_files));
     for question in questions.filter(|question| major < question.below) {
-        let items = names(session, question.sql).await?;
-        if !items.is_empty() {
-            refusals.push(Refusal { question: question.name.to_owned(), items });
-        }
+        refusals.extend(question.ask(session).await?);
     }
     Ok(refusals)
 }

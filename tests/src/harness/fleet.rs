@@ -308,7 +308,10 @@ impl Fleet {
         let hosts = self.agents.iter();
         let major = |version: &str| version.split(['-', '.']).next().unwrap_or_default().parse();
         Ok(FleetFile {
-            waivers: Vec::new(),
+            // Roles could add code that such a subscriber runs.
+            waivers: Vec::from_iter(
+                (major(&options.new_version)? < 16).then(|| "apply-privileges".to_owned()),
+            ),
             allows_tls: false,
             new_settings: Vec::new(),
             copy: Vec::new(),

@@ -64,6 +64,10 @@ impl Choices {
             // From another generator, so that a new kind of maintenance changes no other draw.
             maintenance: some(&mut StdRng::seed_from_u64(!seed), maintenance::ALL.map(|(name, ..)| name)),
         };
+        // Before version 16, its function would need the operator's consent.
+        if ["13", "14", "15"].contains(&choices.versions.0) {
+            choices.migrations.retain(|name| *name != "unqualified names");
+        }
         if seed.is_multiple_of(4) {
             choices.use_managed(if seed.is_multiple_of(8) { Managed::Both } else { Managed::Old }, rng);
         } else {

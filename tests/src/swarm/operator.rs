@@ -48,7 +48,8 @@ impl Run {
     }
 
     pub(super) async fn switch(&mut self) -> Result<()> {
-        self.command(&[verb(self.writer)]).await?;
+        // PostgreSQL cannot give a new type a certain OID. The application caches none.
+        self.command(&[verb(self.writer), "--accept", "types"]).await?;
         self.writer = self.writer.other();
         ensure!(self.scenario.open_sides().await == [self.writer], "the wrong cluster accepts writes");
         self.connect_consumer().await

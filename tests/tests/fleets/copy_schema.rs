@@ -84,6 +84,7 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
     let queries = [
         "SELECT typname, oid FROM pg_type WHERE typnamespace = 'public'::regnamespace AND typname !~ 'pg_stat'",
         "SELECT tableoid, fuel FROM pump",
+        "SELECT extowner::regrole FROM pg_extension WHERE extname = 'ltree'",
         "SELECT extversion, extconfig, part_config FROM pg_extension, part_config WHERE extname = 'pg_partman'",
         "SELECT id, deptype, relowner FROM adopted a, pg_depend, pg_class c WHERE objid = a.tableoid AND c.oid = objid \
          AND classid = c.tableoid",

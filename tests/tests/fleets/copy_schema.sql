@@ -15,6 +15,7 @@ ALTER TABLE depot OWNER TO watcher;
 INSERT INTO depot SELECT n, 48 + (n - 1) / 100.0, 2 + (n - 1) % 17 FROM generate_series(1, 800) AS n;
 
 CREATE EXTENSION lo;
+CREATE ROLE installer SUPERUSER; SET ROLE installer; CREATE EXTENSION ltree; RESET ROLE; ALTER ROLE installer NOSUPERUSER;
 CREATE TABLE adopted AS SELECT 1 AS id;
 ALTER TABLE adopted ADD PRIMARY KEY (id), OWNER TO watcher;
 ALTER EXTENSION lo ADD TABLE adopted;

@@ -183,7 +183,7 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     s.fleet.held("n1", &failpoint("Copy"), TIMEOUT).await?;
     let refused = s.try_switch(Side::Old).await?.text();
     ensure!(refused.contains("--accept new-databases"), "{refused}");
-    s.fleet.pgleap_ok(&["switchover", name, "--accept", "new-databases"]).await?;
+    s.fleet.pgleap_ok(&["switchover", name, "--accept", "new-databases,types"]).await?;
     s.fleet.release("n1", &failpoint("Copy"))?;
     is_clean(s, Side::Old, "behind").await?;
 

@@ -65,7 +65,7 @@ async fn run(is_copy: bool) -> Result<()> {
         }
         let role = format!("CREATE ROLE {verb}; COMMENT ON ROLE {verb} IS '#'");
         publisher.execute(name, &with_bytes(&role, bytes)).await?;
-        fleet.pgleap_ok(&[verb, "ledger", "--accept", "direct-clients"]).await?;
+        fleet.pgleap_ok(&[verb, "ledger", "--accept", "direct-clients,types"]).await?;
         for (name, _) in DATABASES {
             let found = [old.until(name, CONTENTS).await?, new.until(name, CONTENTS).await?];
             ensure!(found[0] == found[1], "{name}: {found:?}");

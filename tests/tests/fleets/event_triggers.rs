@@ -69,7 +69,7 @@ async fn run(version: &str, is_copy: bool, verbs: &[&str], end: &[&str]) -> Resu
         publisher.execute("shop", MIGRATION).await?;
         fleet.pgleap_ok(&["resync", "ledger", "--database", "shop", "--tables", "items"]).await?;
         fleet.pgleap_ok(&["validate", "ledger", "--indexes"]).await?;
-        fleet.pgleap_ok(&[verb, "ledger", "--accept", "direct-clients"]).await?;
+        fleet.pgleap_ok(&[verb, "ledger", "--accept", "direct-clients,types"]).await?;
         (publisher, subscriber) = (subscriber, publisher);
         has_logged(publisher, earlier + 1).await?;
         has_logged(subscriber, earlier + 1).await?;

@@ -4,7 +4,7 @@
 //! Verifies that:
 //! - a job runs only on the cluster that accepts writes;
 //! - a JDBC client that uses a type from before the start never notices;
-//! - a newer type is named, and its client works after a restart;
+//! - a newer type is named and needs consent, and its client works after a restart;
 //! - the owner's dump restores without an error.
 
 use anyhow::{Context, Result, ensure};
@@ -88,6 +88,13 @@ async fn they_work_on_the_cluster_that_accepts_writes() -> Result<()> {
         }
         dump_and_restore(&scenario, writer).await?;
         if round < 3 {
+            let command = [switching::verb(writer), &scenario.fleet.name, "--accept", scenario.accept()];
+            let refused = scenario.fleet.pgleap(&command).await?;
+            let text = refused.text();
+            ensure!(
+                refused.code == 1 && text.contains("shop.new in database") && !text.contains("shop.old"),
+                "{text}"
+            );
             let ran = scenario.try_switch(writer).await?;
             ensure!(
                 ran.code == 0

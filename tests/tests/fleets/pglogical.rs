@@ -66,12 +66,16 @@ const UNFIT_TABLES: &str = "
     ALTER ROLE replicator NOSUPERUSER;
     CREATE TABLE shop.keyless (id int);
     ALTER TABLE shop.keyless REPLICA IDENTITY FULL;
+    CREATE TABLE shop.pages (url text PRIMARY KEY, hits int);
+    INSERT INTO shop.pages SELECT string_agg(md5(n::text), ''), 0 FROM generate_series(1, 78) AS n;
     CREATE TABLE shop.postponed (id int PRIMARY KEY, code int UNIQUE DEFERRABLE);";
 
 const FIXES: &str = "
     GRANT CONNECT ON DATABASE shop TO PUBLIC;
     ALTER ROLE replicator SUPERUSER;
     ALTER TABLE shop.keyless ADD PRIMARY KEY (id), REPLICA IDENTITY DEFAULT;
+    ALTER TABLE shop.pages ALTER url SET STORAGE MAIN;
+    UPDATE shop.pages SET url = url || '' WHERE octet_length(url) > 24;
     ALTER TABLE shop.postponed DROP CONSTRAINT postponed_code_key, ADD UNIQUE (code);";
 
 /// The tests create no trigger for TRUNCATE, which is bit 32 of `tgtype`.
@@ -79,7 +83,7 @@ const LEFTOVERS: &str = "SELECT string_agg(what, ', ') FROM (
     SELECT 'extension ' || extname FROM pg_extension WHERE extname = 'pglogical'
     UNION ALL SELECT 'schema ' || nspname FROM pg_namespace WHERE nspname ~ '^(pglogical|pgleap)'
     UNION ALL SELECT 'setting ' || setting FROM pg_db_role_setting, unnest(setconfig) AS setting
-        WHERE setting LIKE 'pglogical.%'
+        WHERE setting ~ '^(pglogical[.]|log_error_verbosity)'
     UNION ALL SELECT 'origin ' || roname FROM pg_replication_origin
     UNION ALL SELECT 'slot ' || slot_name FROM pg_replication_slots
         WHERE slot_type = 'logical' OR slot_name LIKE 'pgleap%'
@@ -122,6 +126,12 @@ async fn fail_over_and_finish(scenario: &mut Scenario) -> Result<()> {
     let (fleet, name) = (&scenario.fleet, &scenario.fleet.name);
     let (former, promoted) = (&fleet.new[0], &fleet.new[1]);
     former.stop(&fleet.base).await?;
+    let path = fleet.base.join(format!("log/postgres-{}.log", scenario.leader(Side::Old).name));
+    let log = eventually("a connection to fail", AGENT_TIMEOUT, async || {
+        Ok(Some(std::fs::read_to_string(&path)?)
+            .filter(|log| log.contains("could not connect to the postgresql")))
+    });
+    ensure!(!log.await?.contains("password="), "the old server has logged a password");
     promoted.execute("postgres", "SELECT pg_promote()").await?;
     let stopped = fleet.wait_stopped("the failover to be reported", AGENT_TIMEOUT).await?;
     ensure!(stopped.next.starts_with("pgleap finish"), "{}", stopped.next);
@@ -282,7 +292,7 @@ async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
     let (old, new) = (scenario.leader(Side::Old).clone(), scenario.leader(Side::New).clone());
     old.execute(DATABASE, UNFIT_TABLES).await?;
     let errors = errors_of_check(scenario).await?;
-    for expected in ["shop.keyless", "postponed", "GRANT CONNECT"] {
+    for expected in ["shop.keyless", "shop.pages.url", "postponed", "GRANT CONNECT"] {
         ensure!(errors.contains(expected), "check found: {errors}");
     }
     old.execute(DATABASE, FIXES).await?;
@@ -292,6 +302,7 @@ async fn conflict_and_cancel(scenario: &mut Scenario) -> Result<()> {
     let before = scenario.old_cluster().await?;
     scenario.load(ledger::Options::light(10.0)).await?;
     prepare_for_switchover(scenario).await?;
+    old.execute(DATABASE, "UPDATE shop.pages SET hits = 1").await?;
     scenario.drain(Side::Old).await?;
     switching::repair(&new, DATABASE, "DELETE FROM shop.orders WHERE id = 1").await?;
     stops_replication(scenario, Side::Old, "UPDATE shop.orders SET price = 4711 WHERE id = 1").await?;

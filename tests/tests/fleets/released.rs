@@ -245,7 +245,8 @@ async fn is_mixed(scenario: &Scenario, cli: &Path, writer: Side, host: &str) -> 
 
 /// Verifies that neither the release's command line nor the current one moves the writes.
 async fn is_refused(scenario: &Scenario, cli: &Path, writer: Side, code: Code) -> Result<()> {
-    let arguments = [switching::verb(writer), &scenario.fleet.name, "--accept", ACCEPT];
+    let accept = format!("{ACCEPT},types,apply-privileges");
+    let arguments = [switching::verb(writer), &scenario.fleet.name, "--accept", &accept];
     let ran = scenario.fleet.pgleap(&arguments).await?;
     ensure!(ran.code != 0 && ran.text().contains(&code.to_string()), "expected {code}: {}", ran.text());
     let ran = command(scenario, cli, &arguments).await?;
@@ -279,7 +280,9 @@ async fn same(scenario: &Scenario, before: &OperationStatus) -> Result<()> {
 async fn switch_with(scenario: &Scenario, cli: &Path, from: Side) -> Result<()> {
     let verb = switching::verb(from);
     let name = &scenario.fleet.name;
-    let ran = command(scenario, cli, &[verb, name, "--accept", ACCEPT]).await?;
+    let run =
+        |accept: String| async move { command(scenario, cli, &[verb, name, "--accept", &accept]).await };
+    let ran = switching::accepting_ddl(ACCEPT, run).await?;
     ensure!(ran.code == 0, "{verb} exited with {}: {}", ran.code, ran.text());
     let shown = command(scenario, cli, &["status", name, "--json"]).await?;
     let reply: StatusReply = serde_json::from_str(&shown.stdout)?;

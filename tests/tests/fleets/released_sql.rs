@@ -112,6 +112,11 @@ impl Installed {
             status.problems.iter().all(|problem| problem.code != "PGL-3122")
         });
         unblocked.await?;
+        if self.publisher == Side::New {
+            let is_demoted = "SELECT 1 FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) \
+                JOIN pg_roles r ON r.oid = usesysid HAVING count(*) > 1 AND NOT bool_or(rolsuper)";
+            scenario.leader(Side::Old).until("postgres", is_demoted).await?;
+        }
         // Version 1 could not replicate this statement, and it replicated roles differently.
         let statements = "DO $$ DECLARE v int := 1; BEGIN CREATE TABLE shop.migrated_last AS SELECT v; END $$; \
                           CREATE ROLE migrated LOGIN PASSWORD 'new'";

@@ -9,9 +9,11 @@
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use pgleap_proto::fleet::OperationStatus;
 use pgleap_tests::harness::failpoints::COORDINATOR;
 use pgleap_tests::harness::os_user::OsUser;
 use pgleap_tests::harness::pgleap::Running;
+use pgleap_tests::harness::postgres::connect;
 use pgleap_tests::harness::{Fleet, FleetOptions, eventually};
 use pgleap_tests::scenario::{LIMIT, Scenario};
 use pgleap_tests::switching::{self, ACCEPT_WATCHED, SWITCHOVER_TIMEOUT, Side};
@@ -32,8 +34,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
     std::fs::write(&hba, format!("{restricted}{harmless}{harmful}{rules}"))?;
     for statement in [
         "CREATE ROLE etl LOGIN; ALTER ROLE etl SET session_preload_libraries = adminpack",
-        "CREATE TABLE item (id int PRIMARY KEY); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY REFERENCES item)",
-        "ALTER TABLE item OWNER TO etl; REVOKE DELETE ON item FROM etl",
+        "CREATE TABLE item (id int PRIMARY KEY); ALTER TABLE item OWNER TO etl",
         "CREATE FUNCTION fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true'; ALTER FUNCTION fits OWNER TO etl",
         "ALTER TABLE item ADD CHECK (fits(id)), ADD CONSTRAINT reads CHECK (query_to_xml('SELECT', true, true, '') IS NOT NULL)",
         "CREATE EXTENSION citext; CREATE TABLE invited (mails citext[]); ALTER TABLE invited REPLICA IDENTITY FULL",
@@ -52,8 +53,6 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         "query_to_xml in constraint reads (owner etl)",
         "public.invited.mails",
         "not installed: adminpack",
-        "public.cache refers to public.item",
-        "owner etl lacks DELETE",
         "that no standby has",
     ];
     for object in named {
@@ -64,7 +63,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
     for statement in [
         "ALTER FUNCTION fits OWNER TO postgres; ALTER TABLE item DROP CONSTRAINT reads",
         "ALTER TABLE invited ADD id serial PRIMARY KEY, REPLICA IDENTITY DEFAULT",
-        "ALTER ROLE etl RESET session_preload_libraries; GRANT ALL ON item TO etl; ALTER TABLE cache SET LOGGED",
+        "ALTER ROLE etl RESET session_preload_libraries",
         "ALTER SYSTEM SET synchronous_standby_names = o2",
         "SELECT pg_reload_conf()",
         "SELECT pg_create_physical_replication_slot('pgautofailover_standby_2')",
@@ -215,7 +214,8 @@ CREATE EXTENSION pg_stat_statements;
 CREATE VIEW public.slowest AS SELECT query, mean_exec_time FROM pg_stat_statements;
 CREATE TABLE public.price (id int PRIMARY KEY, cents int); INSERT INTO public.price VALUES (1, 100);
 CREATE ROLE backup; CREATE ROLE nightly IN ROLE backup; CREATE ROLE stranger;
-GRANT SELECT ON public.price TO backup";
+GRANT SELECT ON public.price TO backup;
+CREATE ROLE installer; GRANT CREATE ON DATABASE postgres TO installer; SET ROLE installer; CREATE EXTENSION ltree SCHEMA public";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_worked_keeps_working_and_differences_need_consent() -> Result<()> {
@@ -226,6 +226,15 @@ async fn what_worked_keeps_working_and_differences_need_consent() -> Result<()> 
     let (fleet, name) = (&scenario.fleet, scenario.fleet.name.as_str());
     let version = "SELECT extversion FROM pg_extension WHERE extname = 'pg_stat_statements'";
     ensure!(new.until("postgres", version).await? == old.until("postgres", version).await?, "it was updated");
+
+    let owner = "SELECT extowner::regrole::text FROM pg_extension e \
+        JOIN pg_shdepend ON (objid, refobjid) = (e.oid, extowner) WHERE extname = 'ltree'";
+    ensure!(
+        new.value("postgres", owner).await?.as_deref() == Some("installer"),
+        "the extension has lost its owner"
+    );
+    let status = fleet.pgleap_ok(&["status", name]).await?;
+    ensure!(status.contains("clone a database: pgleap database suspend ledger"), "{status}");
 
     let dump = |role: &str| {
         let mut command = fleet.base.command(old.bin_dir.join("pg_dump"));
@@ -277,6 +286,62 @@ async fn hung_subscriber_is_named_and_blocks_the_rollback() -> Result<()> {
     ensure!(status.contains("writes are not affected, but no rollback is possible"), "{status}");
     let text = refused.text();
     ensure!(refused.code == 1 && text.contains("could not inspect o1") && !text.contains("ddl"), "{text}");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+const DURING_THE_OPERATION: &str = "
+CREATE TABLE public.theirs (id int PRIMARY KEY); GRANT CREATE ON SCHEMA public TO app;
+CREATE TABLE public.terms (length interval); INSERT INTO public.terms VALUES ('1 mon'), ('30 days');
+DELETE FROM public.terms WHERE length::text = '30 days';
+SET ROLE app; CREATE FUNCTION public.fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true';
+CREATE TABLE public.own (id int PRIMARY KEY CHECK (public.fits(id)))";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_harms_need_consent_and_later_failures_are_shown() -> Result<()> {
+    let mut scenario = Scenario::ready(&[]).await?;
+    let (fleet, old, new) = (&scenario.fleet, scenario.leader(Side::Old), scenario.leader(Side::New));
+    old.execute("postgres", DURING_THE_OPERATION).await?;
+    old.until("postgres", "SELECT 1 FROM pg_stat_user_tables WHERE relname = 'terms' AND n_tup_del > 0")
+        .await?;
+    let refused = fleet.pgleap(&["switchover", &fleet.name, "--accept", ACCEPT_WATCHED]).await?;
+    let named =
+        ["public.fits(integer) (owner app) can reach the tables of app, postgres", "public.terms.length"];
+    ensure!(refused.code == 1 && named.iter().all(|one| refused.stderr.contains(one)), "{}", refused.text());
+
+    // The pooler has the application's password, and only the new cluster refuses it.
+    let _client = connect(&fleet.pooled("shop").remove(0)).await?;
+    switching::repair(new, "postgres", "ALTER ROLE app CONNECTION LIMIT 0").await?;
+    let accept = format!("{ACCEPT_WATCHED},apply-privileges,replica-identity,ddl");
+    let moved =
+        fleet.begin(&["switchover", &fleet.name, "--accept", &accept]).end(SWITCHOVER_TIMEOUT).await?;
+    ensure!(moved.code == 7 && moved.stderr.contains("user \"app\" cannot log in"), "{}", moved.text());
+    new.execute("postgres", "ALTER ROLE app CONNECTION LIMIT -1").await?;
+
+    // A template is not copied, so the code is there first.
+    new.execute("postgres", "CREATE DATABASE late IS_TEMPLATE true").await?;
+    new.execute("late", DURING_THE_OPERATION).await?;
+    new.execute("postgres", "ALTER DATABASE late IS_TEMPLATE false").await?;
+    let is_left = |status: &OperationStatus| {
+        status
+            .databases
+            .iter()
+            .any(|one| one.name == "late" && one.description.contains("run public.fits(integer)"))
+    };
+    fleet.wait_for("the database to be left", SWITCHOVER_TIMEOUT, is_left).await?;
+
+    // The upkeep needs this lock to set the privileges of the apply workers.
+    let holder = old.connect("postgres").await?;
+    let table = "SELECT schemaname || '.by_hand' FROM pg_tables WHERE tablename = 'by_hand'";
+    let table = old.until("postgres", table).await?;
+    holder.batch_execute(&format!("BEGIN READ WRITE; LOCK {table} IN SHARE UPDATE EXCLUSIVE MODE")).await?;
+    let is_shown = |status: &OperationStatus| {
+        status
+            .problems
+            .iter()
+            .any(|one| one.needs_attention && one.message.contains("privileges of the apply workers"))
+    };
+    fleet.wait_for("the failure to be shown", SWITCHOVER_TIMEOUT, is_shown).await?;
     scenario.fleet.passed();
     Ok(())
 }

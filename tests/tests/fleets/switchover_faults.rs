@@ -69,7 +69,7 @@ mod each {
     fn held_at(fault: &Fault) -> Option<&'static str> {
         match fault {
             Fault::Kill { place, .. } | Fault::Freeze { place, .. } => Some(place),
-            Fault::AgentDies { .. } => None,
+            Fault::AgentDies { .. } | Fault::Starve(_) => None,
         }
     }
 
@@ -110,6 +110,14 @@ mod frozen {
     async fn survive_freezes(place: &'static str) -> Result<()> {
         let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
         survive(&mut scenario, faults::freezes(place)).await?;
+        scenario.fleet.passed();
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn for_most_of_the_time() -> Result<()> {
+        let mut scenario = Scenario::ready(&SHORT_DEADLINES).await?;
+        survive(&mut scenario, faults::starvations()).await?;
         scenario.fleet.passed();
         Ok(())
     }

@@ -80,7 +80,10 @@ impl Upkeep {
         if ddl::installed(&session, schema).await? != Installed::Current {
             return Ok(());
         }
+        // Neither waits for the other to succeed.
+        let worker = ddl::maintain_worker(&session, schema, is_publisher).await;
         let locked = ddl::maintain(&session, schema, is_publisher).await?;
+        worker?;
         self.maintained.extend(
             changes
                 .filter(|_| is_publisher && locked.is_none())

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use pgleap_common::pg_version::PgVersion;
 use pgleap_common::statements::ddl::migrate as statements;
 use pgleap_host::fence::{self, may_write};
 use pgleap_postgres::sql::Session;
@@ -26,7 +27,12 @@ const OLDER_TRANSACTIONS: &str = "SELECT FROM (SELECT backend_xid, datname FROM 
 
 impl Migration {
     /// `session` belongs to a primary whose database has version 1.
-    pub(super) async fn replace_first(&mut self, session: &Session, database: &str) -> Result<Progress> {
+    pub(super) async fn replace_first(
+        &mut self,
+        session: &Session,
+        database: &str,
+        old: PgVersion,
+    ) -> Result<Progress> {
         session.batch_execute(SESSION_SETTINGS).await.with_context(|| "could not set timeouts")?;
         let protected = session.batch_execute(&statements::protect_first(&self.cluster.tag)).await;
         protected.with_context(|| "could not revoke privileges on trigger functions")?;
@@ -56,7 +62,7 @@ impl Migration {
             globals::record_initial_state(&self.config.state_dir, operation, &self.node).await?;
             self.share(session).await?;
         }
-        let replaced = session.batch_execute(&statements::replace_first(tag, [tag, reverse_tag])).await;
+        let replaced = session.batch_execute(&statements::replace_first(old, tag, [tag, reverse_tag])).await;
         replaced.with_context(|| "could not replace the functions of release 0.2")?;
         Ok(Progress::Migrated)
     }

@@ -139,11 +139,11 @@ impl Migration {
         if sql::in_recovery(&session).await? {
             return Ok(Progress::NothingToDo);
         }
+        let old = required(&required(&self.cluster.old_leader, "old_leader")?.node, "node")?.major;
         if version == 1 {
-            return self.replace_first(&session, database).await;
+            return self.replace_first(&session, database, PgVersion(old)).await;
         }
-        let old = required(&required(&self.cluster.old_leader, "old_leader")?.node, "node")?;
-        run(&self.node, database, schema, old.major).await.map(|()| Progress::Migrated)
+        run(&self.node, database, schema, old).await.map(|()| Progress::Migrated)
     }
 }
 

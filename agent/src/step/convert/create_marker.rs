@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use pgleap_common::pg_version::PgVersion;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::statements::ddl::{self, Access, Policy};
 use pgleap_common::statements::{self, MARKER_COMMENT};
 use pgleap_postgres::ddl::has_functions;
@@ -265,9 +265,13 @@ impl Step for CreateMarkerStep {
             {
                 let logins: Vec<&str> = self.0.logins.iter().map(String::as_str).collect();
                 let subscriptions = [self.0.tag.as_str(), self.0.reverse_tag.as_str()];
+                let old = match self.0.old_major.max(self.0.remote_major) {
+                    0 => session.version(),
+                    major => PgVersion(major),
+                };
                 let create = ddl::create_with(
                     Access::new(node.is_remote(), self.0.remote_major != 0),
-                    if self.0.remote_major == 0 { session.version() } else { PgVersion(self.0.remote_major) },
+                    old,
                     &self.0.tag,
                     subscriptions,
                     &logins,
@@ -275,6 +279,9 @@ impl Step for CreateMarkerStep {
                     !self.0.manual_resync,
                 );
                 statements = format!("{statements};\n{create}");
+                if session.version().has(Feature::Jit) && !old.has(Feature::Jit) {
+                    statements += &ddl::disable_jit(&self.0.tag);
+                }
             }
             // The probe has refused a schema that does not belong to pgleap.
             if schema_state != SchemaState::Foreign {

@@ -319,7 +319,9 @@ impl Request<'_> {
             ..Subscribe::default()
         };
         subscriptions::forget_nameless_origins(&session).await?;
-        SubscribeStep(subscribe).subscribe(cx, slot, old_major).await?;
+        let step = SubscribeStep(subscribe);
+        step.copy_extension_owners(slot).await?;
+        step.subscribe(cx, slot, old_major).await?;
         let prepare = "SELECT {schema}.note_triggers(ARRAY(SELECT t.oid FROM pg_trigger t \
               JOIN pg_class c ON c.oid = tgrelid WHERE relnamespace <> '{schema}'::regnamespace), true), \
             {schema}.mute_triggers(true), {schema}.maintain(false)";

@@ -14,7 +14,7 @@ use pgleap_host::fence;
 use pgleap_postgres::pglogical;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_postgres::subscriptions::{self, Add, Refresh, Subscription};
-use pgleap_postgres::{ddl, relations, subscription_owner, upstream};
+use pgleap_postgres::{ddl, extensions, relations, subscription_owner, upstream};
 use pgleap_proto::Lsn;
 use pgleap_proto::node::{Conninfo, Node};
 use pgleap_proto::step::{DatabaseSlot, Output, Subscribe};
@@ -181,10 +181,20 @@ impl SubscribeStep {
             } else if !self.node()?.pglogical {
                 self.mute_triggers(slot).await?;
             }
+            self.copy_extension_owners(slot).await?;
             self.subscribe(cx, slot, publisher.version_num / 10_000).await?;
         }
         cx.report.progress(total, total, "databases", "");
         Ok(())
+    }
+
+    /// Only the new cluster was restored, and only a superuser can do this.
+    pub(crate) async fn copy_extension_owners(&self, slot: &DatabaseSlot) -> Result<()> {
+        let (node, name) = (self.node()?, &self.0.subscription);
+        if node.is_remote() || statements::schema_of(name) != name || self.0.failover.is_some() {
+            return Ok(());
+        }
+        extensions::copy_owners(node, self.publisher()?, &slot.database).await
     }
 
     /// What a trigger writes on the publisher is replicated, so it must not fire here again. The old cluster's
@@ -250,7 +260,11 @@ impl SubscribeStep {
             Refresh { node, publisher: (host, *port), name, add: Add::All }.run(&session).await?;
             return subscriptions::advance(&session, name, self.target()?).await;
         }
-        let own = statements::own_subscription(&self.0.subscription);
+        let mut own = statements::own_subscription(&self.0.subscription);
+        let schema = statements::schema_of(&self.0.subscription);
+        if schema == self.0.subscription && ddl::confines_workers(&session, schema).await? {
+            own = format!("{own}; {}", statements::ddl::confine_worker(schema));
+        }
         // Moves the origin last: an abort does not undo that, and after it only the commit can fail.
         let advance = statements::advance_origin(&self.0.subscription, &self.target()?.to_string());
         let statements = format!("BEGIN; {create} {own}; {advance}; COMMIT");
@@ -263,12 +277,7 @@ impl SubscribeStep {
                     self.0.subscription, slot.database, node.name
                 )
             })
-            .with_code(Code::SubscriptionNotCreated)?;
-        let schema = statements::schema_of(&self.0.subscription);
-        if schema == self.0.subscription {
-            ddl::confine_worker(&session, schema).await?;
-        }
-        Ok(())
+            .with_code(Code::SubscriptionNotCreated)
     }
 }
 

@@ -228,7 +228,7 @@ BEGIN
     NEW.outcome := 'later';
   ELSE
     PERFORM {schema}.have_role(key, value::oid) FROM jsonb_each_text(NEW.facts -> 'roles');
-    PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER)$';
+    PERFORM {schema}.set_muted(false) WHERE NEW.tag ~ ' (TABLE|TRIGGER|EXTENSION)$';
     PERFORM {schema}.relax_domains(false) WHERE NEW.tag = 'ALTER DOMAIN';
     -- The user's path would take the lent one's position among the settings.
     PERFORM {schema}.remove_lent_paths()

@@ -99,6 +99,10 @@ DECLARE
   plan record;
   problem text;
 BEGIN
+  PERFORM {schema}.refuse_reaching_code(tag, span)
+  WHERE {old_major} < 16 AND {schema}.major() <> {old_major}
+    AND tag ~ '^(CREATE|ALTER) (TABLE|INDEX|DOMAIN|TYPE|SCHEMA|EXTENSION)|INTO'
+    AND NOT {schema}.has_remote() AND NOT {schema}.is_subscriber();
   IF tag IN ('CREATE EXTENSION', 'ALTER EXTENSION') THEN
     SELECT * INTO withheld, to_compare FROM {schema}.after_script();
     tables := ARRAY(
@@ -128,9 +132,12 @@ BEGIN
   END IF;
   PERFORM {schema}.watch_references(ARRAY[oid]) FROM pg_class WHERE oid = ANY (tables) AND relpersistence = 'u';
   IF tag = 'ALTER TABLE' THEN PERFORM {schema}.keep_watching_truncates(relations, span); END IF;
-  IF tag ~ ' (TABLE|TRIGGER)$' THEN
-    PERFORM {schema}.note_changed_triggers(relations, span, {schema}.is_replay()
-      OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());
+  IF tag ~ ' (TABLE|TRIGGER|EXTENSION)$' THEN
+    -- A script may change any table.
+    PERFORM {schema}.note_changed_triggers(
+      CASE WHEN tag ~ 'EXTENSION' THEN ARRAY(SELECT tgrelid FROM pg_trigger) ELSE relations END, span,
+      {schema}.is_replay()
+        OR current_setting('pgleap.local', true) IS DISTINCT FROM 'on' AND NOT {schema}.is_subscriber());
   END IF;
   IF tag = 'ALTER TABLE' AND coalesce(sources[1] ->> 'outline', current_setting('pgleap.statement', true))
     ~* '\mREPLICA\s+IDENTITY\s+FULL\M'
@@ -239,6 +246,7 @@ BEGIN
   END IF;
   PERFORM {schema}.send(tag, plan.statements[1], settings, facts, problem, role);
   PERFORM {schema}.watch_forced(tables) WHERE tag = 'ALTER TABLE' AND plan.statements[1] ~* 'SECURITY|OWNER|LOGGED';
+  PERFORM {schema}.refuse_exposed_rows(tag, sources[1] ->> 'outline') WHERE {schema}.policy() = 'carry';
   -- A table that was not published until now has rows that the subscriber lacks.
   PERFORM {schema}.send_rows(t) FROM (SELECT unnest(plan.copy)
     UNION SELECT t FROM unnest(added) AS t WHERE tag = 'ALTER TABLE' OR pg_relation_size(t) > 0) AS sent(t);

@@ -49,13 +49,6 @@ BEGIN
     OR NOT is_publisher AND EXISTS (SELECT FROM pg_subscription WHERE subname = {schema_name} || '_r');
   -- A switchover does this itself, unless the trigger arrived in its last moment or a failover interrupted it.
   PERFORM {schema}.mute_triggers(NOT is_publisher) WHERE is_publisher <> {schema}.is_subscriber();
-  BEGIN
-    PERFORM {schema}.confine_worker() WHERE NOT is_publisher;
-    PERFORM {schema}.release_worker() WHERE is_publisher AND NOT {schema}.is_subscriber();
-  -- DDL has changed or dropped the same object meanwhile. The next round tries again.
-  EXCEPTION WHEN lock_not_available OR internal_error OR undefined_table THEN
-    RAISE LOG 'pgleap: could not change the privileges of the apply workers: %', SQLERRM;
-  END;
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
     PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));

@@ -92,8 +92,11 @@ BEGIN
   RETURN EXISTS (
       SELECT
       FROM (
-        SELECT proowner FROM pg_proc WHERE oid >= 16384 AND prosecdef
-        UNION SELECT (SELECT relowner FROM pg_class WHERE oid = ev_class) FROM pg_rewrite WHERE oid >= 16384
+        SELECT proowner FROM pg_proc
+        WHERE oid >= 16384 AND prosecdef AND pronamespace::regnamespace::text !~ '^pg_temp_'
+        UNION
+        SELECT (SELECT relowner FROM pg_class WHERE oid = ev_class AND relkind <> 'm' AND relpersistence <> 't')
+        FROM pg_rewrite WHERE oid >= 16384
       ) AS definer(id) JOIN pg_authid r ON r.oid = id
       WHERE NOT (rolsuper OR rolbypassrls) AND pg_has_role(id, owner, 'USAGE')
     )

@@ -11,7 +11,7 @@ pub(super) const CHECK: Check = Check {
     needs: &[],
     verifies: "No ordinary role's code can reach other owners' tables on a subscriber, and owners have the privileges to apply changes.",
     why: "Before PostgreSQL 16, an apply worker runs constraints and index expressions with the privileges of all owners of the database's tables. The old cluster is a subscriber after a switchover.",
-    hint: "Unless you trust these roles, make sure that they add no function to a constraint, index or generated column until the operation ends.",
+    hint: FIX,
     run,
 };
 
@@ -69,14 +69,28 @@ fn code_of_users(view: &View<'_>) -> Verdict {
             (Some(gain), false) => {
                 Some(Problem::harm(at, format!("the subscriber runs the functions {functions}; {gain}"), FIX))
             }
-            (Some(gain), true) => (!db.code_authors.is_empty()).then(|| {
-                let authors = few(&db.code_authors);
-                Problem::note(
-                    at,
-                    format!("{authors} could add functions that the subscriber runs; {gain}"),
-                    CHECK.hint,
-                )
-            }),
+            (Some(_), true) if db.code_authors.is_empty() || major.needs_pglogical() => None,
+            (Some(gain), true) => {
+                let message =
+                    format!("{} could add functions that the subscriber runs; {gain}", few(&db.code_authors));
+                let (problem, hint) = if cluster.old.is_remote() || cluster.new.is_remote() {
+                    (
+                        Problem::note as fn(_, _, _) -> _,
+                        "Unless you trust these roles, make sure that they add no function to a constraint, index or generated column until the operation ends.",
+                    )
+                } else if PgVersion(cluster.new.version).has(Feature::ApplyAsOwner) {
+                    (
+                        Problem::note as _,
+                        "No action is required. Such a function needs consent at the switchover, and afterwards a superuser's session.",
+                    )
+                } else {
+                    (
+                        Problem::harm as _,
+                        "Upgrade to version 16 or later, or give all tables of the database to one ordinary role.",
+                    )
+                };
+                Some(problem(at, message, hint))
+            }
             (None, false) => Some(Problem::note(
                 at,
                 format!(
@@ -113,6 +127,9 @@ mod tests {
         case.expect_none("apply-privileges");
         case.database("app").mixed_owners = vec!["app".into(), "hr".into()];
         case.expect("apply-privileges", Note, "app could add functions");
+        case.cluster.new.version = 15;
+        case.expect("apply-privileges", Error, "app could add functions");
+        case.cluster.new.version = 18;
         case.database("app").applied_functions.push("public.f(integer) (owner app)".into());
         case.expect(
             "apply-privileges",

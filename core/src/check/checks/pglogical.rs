@@ -36,7 +36,7 @@ const WARNINGS: [(&str, &str); 2] = [
 const NOTES: [(&str, &str); 6] = [
     (
         "an UPDATE of a row whose key is stored out of line stops replication permanently, because 9.6 does not decode that key",
-        "This needs a row of over 2 kB in which the key is among the longest values. Do not update such rows on 9.6.",
+        "No table that is not named here has such a row yet. If keys can get that long, run ALTER TABLE ... ALTER ... SET STORAGE MAIN.",
     ),
     (
         "a conflict stops replication, and only a validation finds transactions that were skipped by moving a slot or an origin",
@@ -52,7 +52,7 @@ const NOTES: [(&str, &str); 6] = [
     ),
     (
         "the password for reverse replication is stored in table pglogical.node_interface of the old cluster",
-        "Physical backups contain it, and so does the server log if a connection fails. Change it after the operation.",
+        "Physical backups contain it. Change it after the operation. To keep it out of the server log, the bootstrap superuser gets log_error_verbosity = terse in each database.",
     ),
     (
         "one worker applies the changes of a database, without streams or prefetching, and decoding has bugs that were fixed only in later major versions",
@@ -80,6 +80,14 @@ fn run(view: &View<'_>) -> Verdict {
                 "extension pglogical is already installed, but pgleap needs it for itself",
                 "If nothing uses it, run DROP EXTENSION pglogical, and DROP SCHEMA pglogical.",
             ));
+        }
+        for found in db.refusals.iter().filter(|found| found.question == "long-keys") {
+            let message = format!(
+                "these keys may be stored out of line, and an UPDATE of such a row stops replication permanently: {}",
+                few(&found.items)
+            );
+            let hint = "For each, run ALTER TABLE t ALTER key SET STORAGE MAIN, and then UPDATE t SET key = key || '' WHERE octet_length(key) > 24.";
+            problems.push(Problem::harm(&subject, message, hint).listing(db, &found.items));
         }
         for found in db.refusals.iter().filter(|found| found.question == "hash-indexes") {
             let message = format!("these hash indexes are rebuilt on the new cluster: {}", few(&found.items));
@@ -156,6 +164,13 @@ fn settings(subject: &str, server: &ServerFacts, workers: i64) -> Vec<Problem> {
         let message = format!("with {TIMESTAMPS} = on, pglogical takes ordinary updates for conflicts");
         problems.push(change(message, TIMESTAMPS, "off".to_owned()));
     }
+    if setting(server, "log_destination").contains("csvlog") {
+        problems.push(Problem::harm(
+            subject,
+            "whenever reverse replication cannot connect, pglogical would write its password to the CSV log",
+            "Replace csvlog in log_destination by stderr until the operation ends, and reload.",
+        ));
+    }
     if let Some(most) = number(server, "max_worker_processes").filter(|most| *most < workers) {
         let message =
             format!("max_worker_processes = {most} is too low for the {workers} workers of pglogical");
@@ -204,6 +219,17 @@ mod tests {
             assert!(errors().any(|found| found.cure.contains("'pg_stat_statements,pglogical'")));
             assert!(parse(&file.replace("9.6", "9.5"), "ledger.toml").is_err());
         }
+    }
+
+    #[test]
+    fn csv_log_would_show_the_password() {
+        let mut case = of_file(&LEDGER.replace("version = 15", "version = 9.6"));
+        let is_refused = |case: &crate::check::testing::Case| {
+            case.findings(CHECK.name).iter().any(|found| found.message.contains("CSV log"))
+        };
+        assert!(!is_refused(&case));
+        case.set(0, "log_destination", "stderr,csvlog");
+        assert!(is_refused(&case));
     }
 
     #[test]

@@ -26,7 +26,7 @@ fn with_alike_rows(view: &View<'_>) -> Verdict {
         |db| answer(db, "alike-rows"),
         |subject, columns| {
             let message = format!(
-                "different texts are equal in these columns of tables without a key, so an UPDATE or DELETE may change another row on the subscriber: {}",
+                "different values are equal in these columns of tables without a key, so an UPDATE or DELETE may change another row on the subscriber: {}",
                 few(columns)
             );
             Problem::harm(subject, message, "Add a primary key, and set REPLICA IDENTITY DEFAULT.")

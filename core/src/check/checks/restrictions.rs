@@ -30,13 +30,18 @@ fn run(view: &View<'_>) -> Verdict {
         ),
         Problem::note(
             &subject,
+            "a loop over all tables will include pgleap's, which only a superuser can change or REINDEX",
+            "Add the condition schemaname NOT LIKE 'pgleap\\_%'.",
+        ),
+        Problem::note(
+            &subject,
             "a replicated database can be dropped, renamed or used as a template only while its replication is suspended",
             "Run \"pgleap database suspend\" first or, until the operation is ready for switchover, \"pgleap database exclude\". Each new database needs a free replication slot, WAL sender and logical replication worker. All of this requires ddl = \"carry\".",
         ),
         Problem::note(
             &subject,
             "types that are created during the operation, also in a new database, get other OIDs on the subscriber",
-            "\"pgleap diff\" lists them. Restart the clients that cache such OIDs at the switchover.",
+            "A switchover then needs \"--accept types\". Restart the clients that cache such OIDs after it.",
         ),
     ])
 }

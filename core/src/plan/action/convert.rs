@@ -26,6 +26,7 @@ pub(in crate::plan) fn create_marker(draft: &Draft<'_>, _: &NewNodeSpec) -> Acti
         tag: draft.tag.to_owned(),
         databases: draft.replicated_names(),
         inherited: false,
+        old_major: 0,
         remote_major: if draft.cluster.old.is_remote() { draft.cluster.old.version } else { 0 },
         is_cloned: draft.cluster.is_cloned(),
         ddl: DdlPolicy::from(draft.cluster.options.ddl).into(),

@@ -66,7 +66,7 @@ async fn run(is_target_managed: bool) -> Result<()> {
         pgleap(line).await?;
     }
     for (verb, from, to) in [("switchover", old, &new), ("reverse", &new, old), ("switchover", old, &new)] {
-        pgleap(&format!("{verb} main --accept {ACCEPT_WATCHED}")).await?;
+        pgleap(&format!("{verb} main --accept {ACCEPT_WATCHED},types")).await?;
         ensure!(
             accepts_writes(&to.direct("shop")).await && !accepts_writes(&from.direct("shop")).await,
             "{verb}"

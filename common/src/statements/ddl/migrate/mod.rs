@@ -51,7 +51,7 @@ fn list_tables(subscriptions: [&str; 2], lock: bool) -> String {
 /// Replaces version 1, on the publisher and, at the same point of the stream, on the subscriber. Run it in one
 /// transaction, as superuser. It inserts the script as a statement, and in replica mode the trigger of version 1
 /// replays that on the publisher too. The tag is one whose failure stops replication.
-pub fn replace_first(schema: &str, subscriptions: [&str; 2]) -> String {
+pub fn replace_first(old: PgVersion, schema: &str, subscriptions: [&str; 2]) -> String {
     let name = ident(schema);
     let identities = subscriptions.map(replace_identity_functions).join("\n");
     let script = format!(
@@ -61,8 +61,10 @@ pub fn replace_first(schema: &str, subscriptions: [&str; 2]) -> String {
         scripts(Access::Full)
     );
     // Release 0.2 supported no version of PostgreSQL that lacks a fragment's feature.
-    let script =
-        PgVersion::NEWEST_TESTED.sql(&fill(&script, schema, subscriptions)).replace("{auto_resync}", "true");
+    let script = PgVersion::NEWEST_TESTED
+        .sql(&fill(&script, schema, subscriptions))
+        .replace("{auto_resync}", "true")
+        .replace("{old_major}", &old.0.to_string());
     format!(
         "LOCK TABLE {name}.ddl IN EXCLUSIVE MODE; {}; SET LOCAL session_replication_role = replica; \
          INSERT INTO {name}.ddl (tag, statement, settings, facts) VALUES ('CREATE SCHEMA', {}, '{{}}', '{{}}'); \

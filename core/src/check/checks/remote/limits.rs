@@ -68,7 +68,7 @@ const LIMITS: &[(&str, When, &str, &str)] = &[
         "schema",
         When::Copy,
         "types and tables get new OIDs, tablespaces are not copied, and transaction IDs can go backwards",
-        "Restart the clients that cache OIDs at the switchover.",
+        "A switchover needs \"--accept types\" for types of your own. Restart the clients that cache their OIDs after it.",
     ),
     (
         "configuration",
