@@ -124,7 +124,16 @@ async fn rehearsal_leaves_both_instances_as_found() -> Result<()> {
         let old = scenario.old_cluster().await?;
         let new = Snapshot::take(&fleet.base, fleet.new_leader()).await?;
         let ran = fleet
-            .begin(&["rehearse", &fleet.name, "--yes", "--accept-warnings", "--accept", ACCEPT])
+            .begin(&[
+                "rehearse",
+                &fleet.name,
+                "--yes",
+                "--accept-warnings",
+                "--accept",
+                ACCEPT,
+                "--accept",
+                "types",
+            ])
             .end(LIMIT)
             .await?;
         ensure!(ran.code == 0, "{}", ran.text());
