@@ -110,12 +110,8 @@ pub(super) fn plain_password(auth_file: &str, user: &str) -> Option<String> {
 /// The second field of a user's last line.
 fn secret(auth_file: &str, user: &str) -> Option<String> {
     let name = super::quoted(user);
-    let behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));
-    let field = behind
-        .filter(|behind| behind.starts_with([' ', '\t']))
-        .next_back()?
-        .trim_start()
-        .strip_prefix('"')?;
+    let mut behind = auth_file.lines().filter_map(|line| line.trim_start().strip_prefix(&name));
+    let field = behind.rfind(|behind| behind.starts_with([' ', '\t']))?.trim_start().strip_prefix('"')?;
     Some(field.replace("\"\"", "\0").split('"').next()?.replace('\0', "\""))
 }
 
