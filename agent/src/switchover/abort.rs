@@ -36,7 +36,7 @@ pub(super) async fn run(call: &Call, armed: Option<Source>, request: AbortReques
     };
     let notes = match reopened {
         Some(notes) => notes,
-        None => establish(call, &view, writer).await?,
+        None => start_anew(call, &view, writer).await?,
     };
     pause_window::extend(view.node());
     // The coordinators' log decides from here on, so the agent drops its own record of the fence.
@@ -49,7 +49,7 @@ pub(super) async fn run(call: &Call, armed: Option<Source>, request: AbortReques
     Ok(AbortReply { notes })
 }
 
-/// Lifts the fence of this attempt through its open sessions. That takes a few round trips, whereas [`establish`] connects
+/// Lifts the fence of this attempt through its open sessions. That takes a few round trips, whereas [`start_anew`] connects
 /// to every database. The source's subscriptions have been disabled since it was prepared.
 async fn reopen(view: &View, source: &Source) -> Option<Vec<String>> {
     let reopened = async {
@@ -62,7 +62,7 @@ async fn reopen(view: &View, source: &Source) -> Option<Vec<String>> {
 }
 
 /// Relies on nothing that an attempt has left.
-async fn establish(call: &Call, view: &View, writer: Side) -> Result<Vec<String>> {
+async fn start_anew(call: &Call, view: &View, writer: Side) -> Result<Vec<String>> {
     let running = ctl::state(view.node()).await? != ServerState::Stopped;
     let mut notes =
         if view.side == writer { open(view, running).await? } else { close(call, view, running).await? };

@@ -94,9 +94,9 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     let cancel = CancelRequest { name: "x".into(), request_id: huge.clone(), accept: Vec::new() };
     refused(client.cancel(cancel).await, Code::InvalidArgument, "request id has 1048576 bytes");
     let retry = RetryRequest { name: huge.clone(), ..RetryRequest::default() };
-    refused(client.retry(retry).await, Code::InvalidArgument, "is 300");
+    refused(client.retry(retry).await, Code::InvalidArgument, "is 400");
     let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 1000], ..Default::default() };
-    refused(client.switchover(accept).await, Code::InvalidArgument, "is 300");
+    refused(client.switchover(accept).await, Code::InvalidArgument, "is 400");
     let fleet = |toml: String| ApplyFleetRequest { toml, source: "f".into(), request_id: String::new() };
     let large = format!("{toml}# {}", "x".repeat(bounds::MAX_FLEET_BYTES));
     refused(client.apply_fleet(fleet(large)).await, Code::InvalidArgument, "4194304");
@@ -111,7 +111,7 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     refused(unbounded.status(beyond).await, Code::OutOfRange, "too large");
     let mut members = MembersClient::new(serving.channel(Role::Operator).await);
     let add = AddRequest { member: 2, address: huge.clone(), request_id: String::new() };
-    refused(members.add(add).await, Code::InvalidArgument, "is 300");
+    refused(members.add(add).await, Code::InvalidArgument, "is 400");
     let mut request = Request::new(StatusRequest::default());
     request.metadata_mut().insert("x", "y".repeat(200_000).parse().unwrap());
     assert!(client.status(request).await.is_err(), "oversized headers");
