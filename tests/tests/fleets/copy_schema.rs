@@ -103,7 +103,7 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
 
     fleet.old.primary().execute("shop", "CREATE EXTENSION btree_gist; CREATE TYPE zone AS ENUM ()").await?;
     fleet.new_leader().until("shop", "SELECT to_regtype('zone')").await?;
-    let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "direct-clients"]).await?;
+    let ran = fleet.pgleap(&["switchover", "ledger", "--accept", "direct-clients,types"]).await?;
     ensure!(
         ran.code == 0 && ran.text().contains("change for public.zone, public.gbtreekey"),
         "{}",
