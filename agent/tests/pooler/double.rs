@@ -299,6 +299,12 @@ impl Process {
                     ("sv_active", active.to_string()),
                     ("pool_mode", "transaction".into()),
                 ])],
+                (Kind::PgCat, "SHOW POOLS") => vec![row(&[
+                    ("database", name),
+                    ("user", "postgres".into()),
+                    ("cl_waiting", "0".into()),
+                    ("sv_active", active.to_string()),
+                ])],
                 (_, "SHOW SERVERS") => {
                     let states = [
                         ("active", active),

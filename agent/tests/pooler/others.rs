@@ -210,6 +210,34 @@ fn clients_of_pgdog_move_without_an_error() {
 }
 
 #[test]
+fn a_new_client_is_tried_through_each() {
+    in_world("others::a_new_client_is_tried_through_each", async |world| {
+        let processes =
+            [Process::start(world, Kind::PgCat, "").await, Process::start(world, Kind::PgDog, "").await];
+        let poolers = processes.each_ref().map(Process::pooler);
+        for pooler in &poolers {
+            world.check_client_path(pooler, Side::New).await.unwrap();
+            let misdirected = world.check_client_path(pooler, Side::Old).await.unwrap_err();
+            assert!(misdirected.message().contains("accepts no writes for app, shop"), "{misdirected}");
+        }
+        for database in ["app", "shop"] {
+            world
+                .servers
+                .sql(&world.old, "postgres", &format!("ALTER DATABASE {database} ALLOW_CONNECTIONS off"))
+                .await;
+        }
+        cut(world, &world.old).await;
+        for pooler in &poolers {
+            let refused = world.check_client_path(pooler, Side::New).await.unwrap_err();
+            assert!(
+                has_code(&refused, Code::ClientPathBroken) && refused.message().contains("cannot log in"),
+                "{refused}"
+            );
+        }
+    });
+}
+
+#[test]
 fn pgcat_that_cannot_be_moved_is_refused_beforehand() {
     in_world("others::pgcat_that_cannot_be_moved_is_refused_beforehand", async |world| {
         let process = Process::start(world, Kind::PgCat, "").await;

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pgleap_common::tls::{self, Role, TlsFiles, TlsIdentity};
 use pgleap_proto::agent::agent_client::AgentClient;
-use pgleap_proto::agent::{InspectReply, InspectRequest};
+use pgleap_proto::agent::{InspectReply, InspectRequest, PoolerStatsRequest};
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::traffic_client::TrafficClient;
 use pgleap_proto::traffic::{
@@ -136,6 +136,18 @@ impl World {
     /// As `check` asks.
     pub async fn inspect(&self, request: InspectRequest) -> InspectReply {
         self.inspector.clone().unwrap().inspect(request).await.unwrap().into_inner()
+    }
+
+    /// Whether a new client gets through the pooler to the other cluster than this one.
+    pub async fn check_client_path(&self, pooler: &Pooler, subscriber: Side) -> Result<(), Status> {
+        let request = PoolerStatsRequest {
+            pooler: Some(pooler.clone()),
+            old_primary: Some(self.old.clone()),
+            new_primary: Some(self.new.clone()),
+            subscriber: subscriber.into(),
+            checked_operation: OPERATION.into(),
+        };
+        self.inspector.clone().unwrap().pooler_stats(request).await.map(drop)
     }
 
     /// A connection to the agent as the other agent, which may not give orders.

@@ -1,4 +1,4 @@
-//! Whether new clients reach the cluster that accepts writes: directly, through each PgBouncer, and at each declared service.
+//! Whether new clients reach the cluster that accepts writes: directly, through each pooler, and at each declared service.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use pgleap_core::state::{Operation, Status};
 use pgleap_proto::agent::{InspectRequest, ServiceFacts, ServiceQuery};
 use pgleap_proto::fleet::{FollowerProblem, OperationStatus};
 use pgleap_proto::node::{Conninfo, Node};
-use pgleap_proto::traffic::pooler;
+use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
@@ -24,14 +24,14 @@ const NO_RESPONSE: &str = "08001";
 const TOO_MANY_CONNECTIONS: &str = "53300";
 
 impl Api {
-    /// The PgBouncers through which a new client would not reach the cluster that accepts writes.
+    /// The poolers through which a new client would not reach the cluster that accepts writes.
     pub(super) async fn client_path(
         &self,
         operation: &Operation,
         topology: &TrafficTopology,
     ) -> Vec<FollowerProblem> {
         let poolers = topology.poolers.iter().filter(|at| {
-            matches!(at.what.kind, Some(pooler::Kind::Pgbouncer(_)))
+            matches!(at.what.kind, Some(Kind::Pgbouncer(_) | Kind::Pgcat(_) | Kind::Pgdog(_)))
                 && !operation.abandoned.contains(&at.host)
                 // A member that has left the old cluster gets no clients.
                 && at.what.member().is_none_or(|(_, old)| topology.nodes.iter().any(|(_, node)| node.what.name == old.name))

@@ -15,6 +15,7 @@
 //! time, the state of the primaries decides. A call runs to completion even if the caller disconnects, so a
 //! pause is never interrupted halfway.
 
+mod client_path;
 mod config_file;
 mod console;
 mod driver;

@@ -12,7 +12,9 @@ use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
+use tokio_postgres::SimpleQueryRow;
 
+use super::client_path::{Pool, check_direction, check_logins};
 use super::config_file::{BackupNames, ConfigFile};
 use super::driver::{Absent, Ends, Resumed};
 use super::endpoint::Endpoint;
@@ -96,6 +98,21 @@ impl OneFile {
     /// An error about its file.
     pub fn file_error(&self, what: &str) -> StepError {
         self.refuse(&format!("file \"{}\": {what}", self.path))
+    }
+
+    /// See [`super::Driver::check_client_path`]. `pools` are the rows of `SHOW POOLS`.
+    pub(super) async fn check_client_path(
+        &self,
+        ends: &Ends,
+        pools: &[SimpleQueryRow],
+        password: impl Fn(&Pool<'_>) -> Option<String>,
+    ) -> Result<()> {
+        let (pooler, text) =
+            (format!("pooler {} on host {}", self.name, self.config.host), self.load()?.text);
+        check_direction(&pooler, &self.pools_at(&text, &self.place(&ends.to))?, &ends.from)?;
+        let pools = Pool::all(pools, &self.pools_at(&text, &self.place(&ends.from))?);
+        let address = (self.format.address)(&text).map_err(|what| self.file_error(&what))?;
+        check_logins(&pooler, pools, password, || TcpStream::connect(address.clone())).await
     }
 
     /// Names of the copies beside the file.

@@ -52,6 +52,7 @@ struct Pool {
 struct User {
     #[serde(default)]
     username: String,
+    password: Option<String>,
     server_username: Option<String>,
     pool_mode: Option<String>,
 }
@@ -99,6 +100,11 @@ impl Config {
         users
             .flat_map(|user| pool.shards.values().map(|shard| (user.clone(), shard.database.clone())))
             .collect()
+    }
+
+    /// The password of a pool's user, unless `auth_query` looks it up.
+    pub fn password(&self, pool: &str, user: &str) -> Option<String> {
+        self.pools.get(pool)?.users.values().find(|own| own.username == user)?.password.clone()
     }
 
     /// How it uses TLS toward servers, in PostgreSQL's words.

@@ -235,6 +235,12 @@ impl Driver for PgCatDriver {
         )
     }
 
+    async fn check_client_path(&mut self, ends: &Ends) -> Result<()> {
+        let config = self.read(&self.own.load()?.text)?;
+        let rows = self.control().await?.run("SHOW POOLS").await?;
+        self.own.check_client_path(ends, &rows, |pool| config.password(pool.database, pool.user)).await
+    }
+
     async fn waiting(&mut self) -> Result<u32> {
         let pools = self.control().await?.run("SHOW POOLS").await?;
         Ok(pools.iter().filter_map(|row| column(row, "cl_waiting")?.parse::<u32>().ok()).sum())

@@ -45,6 +45,27 @@ struct Database {
     user: Option<String>,
 }
 
+/// The parts of `users.toml` that matter here.
+#[derive(Debug, Default, Deserialize)]
+pub struct Users {
+    users: Vec<User>,
+}
+
+#[derive(Debug, Deserialize)]
+struct User {
+    name: String,
+    database: Option<String>,
+    password: Option<String>,
+}
+
+impl Users {
+    /// The password of a database's user, unless PgDog passes that of the client on.
+    pub fn password(&self, database: &str, user: &str) -> Option<String> {
+        let is_meant = |own: &&User| own.name == user && own.database.as_deref() == Some(database);
+        self.users.iter().find(is_meant)?.password.clone()
+    }
+}
+
 impl Admin {
     /// Name of the admin database.
     pub fn database(&self) -> &str {

@@ -14,6 +14,7 @@
 pub mod config;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use pgleap_system::error::{Code, Result};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
 
-use self::config::Config;
+use self::config::{Config, Users};
 use super::config_file::ConfigFile;
 use super::console::{Console, column};
 use super::driver::{Armed, Driver, Ends, Pause, Resumed, SessionPools};
@@ -191,6 +192,14 @@ impl Driver for PgDogDriver {
     async fn stats(&mut self, ends: &Ends) -> Result<PoolerStatsReply> {
         let aliases = self.aliases(ends).await?;
         super::console::totals(&self.run("SHOW STATS").await?, &aliases, ("total_xact_time", 1e-3), 1e-3)
+    }
+
+    async fn check_client_path(&mut self, ends: &Ends) -> Result<()> {
+        // Without the file, no login is completed.
+        let users = std::fs::read_to_string(Path::new(&self.own.path).with_file_name("users.toml"));
+        let users: Users = users.ok().and_then(|text| toml::from_str(&text).ok()).unwrap_or_default();
+        let rows = self.run("SHOW POOLS").await?;
+        self.own.check_client_path(ends, &rows, |pool| users.password(pool.database, pool.user)).await
     }
 
     async fn waiting(&mut self) -> Result<u32> {
