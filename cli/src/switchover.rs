@@ -50,7 +50,7 @@ pub struct Switchover {
     ///
     /// types: types have other OIDs on the target, so clients that cache them need a restart.
     ///
-    /// apply-privileges, replica-identity: a finding of that check has arisen since the start.
+    /// apply-privileges, apply-privileges:ROLE: the subscriber would run code with other owners' privileges.
     ///
     /// differing-rows: a validation found tables that differ.
     ///

@@ -2,7 +2,10 @@
 //! subscriber's agent after each DDL statement.
 
 use pgleap_common::pg_version::{Feature, PgVersion};
+use pgleap_common::statements::ddl::APPLIED_CODE;
+use pgleap_proto::traffic::ReachingCode;
 use pgleap_system::error::{Result, WithContext};
+use tokio_postgres::Row;
 
 use super::sql::Session;
 
@@ -30,9 +33,9 @@ pub async fn find(session: &Session, major: u32) -> Result<Vec<Hazard>> {
         ),
         (
             true,
-            ALIKE_ROWS,
-            "an UPDATE or DELETE may change another row on the subscriber",
-            "add a primary key",
+            CHANGEABLE_CHECKS,
+            "a CHECK constraint depends on the time or the session, and stops replication at a row that fails it here",
+            "add it again as CHECK (current_setting('session_replication_role') = 'replica' OR …) NOT VALID",
         ),
         (
             applies_as_owner,
@@ -215,25 +218,37 @@ WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd'
   ELSE t.col IS NOT NULL AND NOT c.is_primary END
 ORDER BY 1";
 
-/// Columns of tables without a key in which different values are equal. The apply worker takes the first equal row.
-/// Intervals such as `1 mon` and `30 days` count once rows are updated or deleted, because many logs have one.
-pub(crate) const ALIKE_ROWS: &str = "\
-WITH RECURSIVE parts AS (
-  SELECT attrelid, attname, atttypid AS part, attcollation AS collation_id
-  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
-  WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND NOT EXISTS (
-    SELECT FROM pg_catalog.pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
-  UNION
-  SELECT p.attrelid, p.attname, x.* FROM parts p JOIN pg_catalog.pg_type t ON t.oid = part, LATERAL (
-    SELECT greatest(typbasetype, typelem), collation_id
-    UNION ALL SELECT atttypid, attcollation FROM pg_catalog.pg_attribute a
-    WHERE a.attrelid = typrelid AND attnum > 0) x)
-SELECT DISTINCT format('%s.%I.%I', relnamespace::regnamespace, relname, attname)
-FROM parts JOIN pg_catalog.pg_class c ON c.oid = attrelid JOIN pg_catalog.pg_type t ON t.oid = part
-  LEFT JOIN pg_catalog.pg_collation l ON l.oid = collation_id
-WHERE typname = 'citext' AND typtype = 'b' OR to_jsonb(l) -> 'collisdeterministic' = 'false'
-  OR part = 'interval'::regtype AND pg_stat_get_tuples_updated(c.oid) + pg_stat_get_tuples_deleted(c.oid) > 0
-ORDER BY 1";
+/// CHECK constraints that a row can pass on the publisher, and fail later or in another session. A condition such as
+/// `created <= now()` stays true. The other columns are those of `NO_REPLICA_IDENTITY`.
+pub(crate) const CHANGEABLE_CHECKS: &str = r#"
+SELECT format('constraint %I of %s %s', conname, lower(kind), owner),
+  format('ALTER %1$s %2$s DROP CONSTRAINT %3$I%4$s ADD CONSTRAINT %3$I '
+    'CHECK (current_setting(''session_replication_role'') = ''replica'' OR %5$s) NOT VALID;',
+    kind, owner, conname, CASE kind WHEN 'DOMAIN' THEN '; ALTER DOMAIN ' || owner ELSE ',' END, expression),
+  false
+FROM (
+    SELECT conname, conrelid, conbin, CASE conrelid WHEN 0 THEN 'DOMAIN' ELSE 'TABLE' END AS kind,
+      CASE conrelid WHEN 0 THEN (pg_identify_object('pg_type'::regclass, contypid, 0)).identity
+        ELSE format('%s.%I', relnamespace::regnamespace, relname) END AS owner
+    FROM pg_catalog.pg_constraint k LEFT JOIN pg_catalog.pg_class c ON c.oid = conrelid
+    WHERE contype = 'c' AND k.oid >= 16384 AND coninhcount = 0 AND coalesce(relpersistence = 'p', convalidated)
+      AND (conbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR EXISTS (
+        SELECT FROM regexp_matches(conbin::text, ':funcid (\d+)', 'g') AS called
+        WHERE (SELECT provolatile <> 'i' FROM pg_catalog.pg_proc WHERE oid = called[1]::oid)))
+    OFFSET 0
+  ) AS not_immutable,
+  pg_get_expr(conbin, conrelid) AS expression,
+  regexp_replace(
+    regexp_replace(replace(expression, '''now''::text', 'now()'), '''[^'']*''|"[^"]*"', '_', 'g'),
+    '\m((now|(clock|statement|transaction)_timestamp)\(\)|(CURRENT_|LOCAL)(DATE|TIMESTAMP)\M|age\((?![^,]*,))', '`', 'g'
+  ) AS outline
+WHERE expression !~ 'session_replication_role'
+  AND (outline ~ ('\m(CURRENT_(USER|ROLE|SCHEMA|TIME)|(SESSION_)?USER|LOCALTIME)\M'
+      || '|\m(current_setting|current_schema|inet_client_addr|pg_backend_pid|txid_current|currval)\(')
+    OR EXISTS (
+      SELECT FROM regexp_split_to_table(outline, ' (AND|OR) ') AS term
+      WHERE term ~ '`' AND (outline ~ '\(NOT |CASE' OR term !~ '^[^`]* <=? [^<>]*$|^[^<>]* >=? [^`]*$')))
+ORDER BY 1"#;
 
 /// Tables with a forced policy. From 16 on a subscription applies changes as the table's owner, and a forced
 /// policy binds the owner (worker.c, `TargetPrivilegesCheck`).
@@ -333,3 +348,27 @@ SELECT DISTINCT coalesce(quote_ident(rolname), 'PUBLIC') FROM (
     aclexplode(acl) WHERE privilege_type = 'CREATE') AS found(id)
 LEFT JOIN pg_catalog.pg_roles r ON r.oid = id WHERE id = 0 OR NOT rolsuper AND rolname <> 'pg_database_owner' \
 ORDER BY 1";
+
+/// The functions that an apply worker before version 16 would run, each with its author and the [`MIXED_OWNERS`].
+pub fn reaching_code_query(session: &Session) -> String {
+    let sql = format!(
+        "SELECT name, pg_get_userbyid(author)::text, ARRAY({MIXED_OWNERS}) FROM ({APPLIED_CODE}) AS applied"
+    );
+    session.version().sql(&sql)
+}
+
+/// Those of its rows in which a function reaches other owners' tables.
+pub fn reaching_code(database: &str, rows: &[Row]) -> Vec<ReachingCode> {
+    let code = rows.iter().map(|row| ReachingCode {
+        database: database.to_owned(),
+        function: row.get(0),
+        author: row.get(1),
+        owners: row.get(2),
+    });
+    code.filter(|code| !code.owners.is_empty()).collect()
+}
+
+/// Whether code can reach other owners' tables when this server subscribes. With pglogical, `start` has asked for that.
+pub fn shares_privileges(session: &Session) -> bool {
+    !session.uses_pglogical() && !session.version().has(Feature::ApplyAsOwner)
+}

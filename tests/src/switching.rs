@@ -40,7 +40,8 @@ pub async fn accepting_ddl<F: Future<Output = Result<Ran>>>(
     let ran = run(accept.to_owned()).await?;
     let offered = ran.text();
     let values = offered.split("--accept ").skip(1).filter_map(|rest| rest.split([' ', '"', '\n']).next());
-    if ran.code == 0 || !values.flat_map(|values| values.split(',')).any(|value| AFTER_DDL.contains(&value)) {
+    let mut kinds = values.flat_map(|values| values.split([',', ':']));
+    if ran.code == 0 || !kinds.any(|kind| AFTER_DDL.contains(&kind)) {
         return Ok(ran);
     }
     run(format!("{accept},{}", AFTER_DDL.join(","))).await

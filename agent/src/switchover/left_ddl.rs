@@ -58,11 +58,10 @@ impl LeftDdl {
         if tag == COMPARE {
             let (database, node) = (&database.facts.database, &view.node().name);
             let message = format!(
-                "tables in database \"{database}\" were altered on node {node}, and are being compared"
+                "tables in database \"{database}\" may differ on node {node}, and are being compared"
             );
             return Err(StepError::new(Code::DdlNotReplicated, message)
-                .with_hint("Wait for the result, or pass \"--accept ddl\".")
-                .with_accept("ddl"));
+                .with_hint("Try again when \"pgleap status\" no longer lists them."));
         }
         if tag == REINDEX {
             let (database, node) = (&database.facts.database, &view.node().name);

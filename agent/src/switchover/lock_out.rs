@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::{try_join_all, try_join4};
-use pgleap_host::fence;
+use futures::future::{try_join_all, try_join5};
+use pgleap_host::fence::{self, pause_window};
 use pgleap_host::pg::ctl::{self, ServerState};
 use pgleap_host::state::fencing_tokens::FencingToken;
 use pgleap_proto::Lsn;
@@ -88,14 +88,16 @@ async fn fenced(
     watch.lap("handover");
     pgleap_common::failpoint::reach("side.fenced").await.with_context(|| "could not fence the node")?;
     let mark = i64::try_from(source.token.attempt).with_context(|| "invalid attempt number")?;
-    // No client can write, call `nextval` or run DDL here, so the order of these four does not matter.
+    // No client can write, call `nextval` or run DDL here, so the order of these five does not matter.
     let read = source.sessions.0.iter().zip(&source.schemas);
     let read = read.map(|(database, schema)| schema.read(&source.view, database));
     let prepared = check_none_prepared(&source.view, session);
     let still_empty =
         async { if is_empty { handover::drain(&primary, &mut handover).await } else { Ok(()) } };
-    let ((), lsn, read, ()) =
-        try_join4(prepared, marked(source, mark), try_join_all(read), still_empty).await?;
+    let code = source.sessions.0.iter().zip(&source.code).map(|(database, query)| query.read(database));
+    let ((), lsn, read, (), code) =
+        try_join5(prepared, marked(source, mark), try_join_all(read), still_empty, try_join_all(code))
+            .await?;
     let (positions, changes): (Vec<_>, Vec<_>) = read.into_iter().unzip();
     watch.lap("mark");
     pgleap_common::failpoint::reach("side.marked").await.with_context(|| "could not fence the node")?;
@@ -110,6 +112,7 @@ async fn fenced(
         sequence_positions: Some(SequencePositions { last_values, called }),
         handover: Some(handover),
         changes: changes.into_iter().flatten().collect(),
+        reaching_code: code.concat(),
         ..FenceReply::default()
     })
 }
@@ -199,6 +202,7 @@ async fn lift_unsealed(records: &Records, token: &FencingToken) -> Result<bool> 
             for note in fence::lift(&node, &token.operation).await? {
                 tracing::warn!(node = node.name, "{note}");
             }
+            pause_window::extend(&node);
             if ctl::state(&node).await? == ServerState::Stopped {
                 open_when_started(node, token.operation.clone());
             }

@@ -49,6 +49,7 @@ mod own_subscriptions;
 mod passwords;
 mod prepare;
 mod quorum;
+mod reaching_code;
 mod reconcile;
 mod refresh_sequences;
 mod reverse_replication;
@@ -352,6 +353,7 @@ impl SwitchoverService {
                     pause_window::cover(source.view.node(), Duration::from_millis(request.hold_ms));
                     let fenced = lock_out::run(&call, source, request).await;
                     if fenced.is_err() {
+                        pause_window::extend(source.view.node());
                         *held = None;
                     }
                     fenced
@@ -368,7 +370,8 @@ impl SwitchoverService {
             match call.target().await?.as_ref() {
                 Some(target) if target.token == call.token => {
                     pause_window::cover(target.view.node(), Duration::from_millis(request.timeout_ms));
-                    catch_up::run(&call, target, request).await
+                    let settled = catch_up::run(&call, target, request).await;
+                    settled.inspect_err(|_| pause_window::extend(target.view.node()))
                 }
                 other => call.not_prepared("subscriber", other.map(|target| &target.token)),
             }

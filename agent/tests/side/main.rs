@@ -52,6 +52,7 @@ mod streams;
 mod support;
 mod switch;
 mod triggers;
+mod twins;
 mod version_10;
 mod worker_role;
 

@@ -296,3 +296,21 @@ fn new_author_of_code_needs_a_superusers_consent() {
         pair.new.sql("app", &as_client("CREATE INDEX another ON mine (f(id), id)"));
     });
 }
+
+#[test]
+fn code_that_is_added_just_before_the_fence_is_reported() {
+    scenario("worker_role::code_that_is_added_just_before_the_fence_is_reported", async || {
+        let pair = Pair::new(15, 18).await;
+        pair.old.sql("app", "GRANT CREATE ON SCHEMA public TO client");
+        let token = pair.token();
+        pair.arm(&token, Side::Old).await.unwrap();
+        pair.old.sql(
+            "app",
+            "SET ROLE client; CREATE FUNCTION fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true'; \
+             CREATE TABLE own (id int PRIMARY KEY CHECK (fits(id)))",
+        );
+        let code = pair.fence(&token, 30_000).await.unwrap().reaching_code;
+        let found = Vec::from_iter(code.iter().map(|one| format!("{} {}", one.author, one.owners.join(","))));
+        assert_eq!(found, ["client client,postgres"]);
+    });
+}

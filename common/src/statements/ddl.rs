@@ -17,7 +17,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 25;
+pub const VERSION: i32 = 26;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -45,7 +45,7 @@ pub const APPLIED_CODE: &str = include_str!("ddl/applied_code.sql");
 
 const BASE: &str = include_str!("ddl/base.sql");
 /// The scripts that [`migrate::update`] runs again, so they define only functions. These refer to those of later scripts.
-const FUNCTIONS: [&str; 40] = [
+const FUNCTIONS: [&str; 41] = [
     "SET LOCAL check_function_bodies = off; SET LOCAL standard_conforming_strings = on;\n",
     include_str!("ddl/state.sql"),
     include_str!("ddl/versions.sql"),
@@ -59,6 +59,7 @@ const FUNCTIONS: [&str; 40] = [
     include_str!("ddl/obstacles.sql"),
     include_str!("ddl/truncate.sql"),
     include_str!("ddl/triggers.sql"),
+    include_str!("ddl/twins.sql"),
     include_str!("ddl/domains.sql"),
     include_str!("ddl/row_security.sql"),
     include_str!("ddl/search_paths.sql"),

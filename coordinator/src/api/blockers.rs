@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pgleap_common::units::count;
 use pgleap_core::apply_health::{DDL, Kind, Problem};
-use pgleap_core::check::DIRECT_CLIENT_PREFIX;
+use pgleap_core::check::{APPLY_PRIVILEGES_PREFIX, DIRECT_CLIENT_PREFIX};
 use pgleap_core::codes::{Occasion, specific};
 use pgleap_core::definitions::accept::PREFIX;
 use pgleap_core::format::blocker_lines;
@@ -244,7 +244,9 @@ fn hint(verb: &str, cluster: &str, blockers: &[Blocker], accepted: &[String]) ->
 /// Rejects unknown values of `--accept`. The schema comparison checks those of single differences.
 pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
     let names = acceptable();
-    let has_prefix = |name: &str| name.starts_with(PREFIX) || name.starts_with(DIRECT_CLIENT_PREFIX);
+    let has_prefix = |name: &str| {
+        [PREFIX, DIRECT_CLIENT_PREFIX, APPLY_PRIVILEGES_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+    };
     match accepted.iter().find(|name| !names.contains(&name.as_str()) && !has_prefix(name)) {
         None => Ok(()),
         Some(name) => {

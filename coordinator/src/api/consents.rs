@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use jiff::tz::TimeZone;
 use pgleap_common::synchronous;
 use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
 use pgleap_proto::fleet::Blocker;
@@ -12,9 +11,11 @@ use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
 use super::blockers::{blocker, first_items};
+use crate::driver::waivers::untrusted_code;
 use pgleap_core::apply_health::{NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
-use pgleap_core::check::{Arisen, DIRECT_CLIENTS, Group, Logins, arisen, direct_clients};
-use pgleap_core::fleet::parse_cached;
+use pgleap_core::check::{
+    APPLY_PRIVILEGES, DIRECT_CLIENTS, Group, Logins, UntrustedCode, direct_clients, replicated,
+};
 use pgleap_core::plan::{Side, TrafficTopology, by_host};
 
 /// The source archives its WAL, and the target does not.
@@ -26,7 +27,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before clients that seem to be direct are checked again: a pooler may have closed a session between
 /// two replies.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// A blocker asks for its direct clients by name up to this length. All values of a request may have 400 bytes.
+/// A blocker asks for clients or roles by name up to this length. All values of a request may have 400 bytes.
 const MAX_NAMES_BYTES: usize = 180;
 
 impl Api {
@@ -57,18 +58,18 @@ impl Api {
         Ok(consent(&again))
     }
 
-    /// The harms that the source has gained since the start.
-    pub(super) fn arisen_harms(&self, cluster: &str, source: &ServerFacts) -> Vec<Blocker> {
-        let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
-        let waivers =
-            fleet.as_ref().and_then(|fleet| fleet.cluster(cluster)).map(|cluster| &cluster.waivers[..]);
-        let today = TimeZone::UTC.to_datetime(self.raft.now()).date();
-        let to_blocker = |Arisen { check, message, hint, objects }| {
-            let (error, total) =
-                (Diagnostic::new(Code::ReplicationHazard, message).with_hint(hint), objects.len());
-            blocker(error, Some(check), first_items(objects.into_iter(), total))
-        };
-        arisen(source, waivers.unwrap_or_default(), today).into_iter().map(to_blocker).collect()
+    /// The code that the source would run with other owners' privileges.
+    pub(super) fn reaching_code(
+        &self,
+        cluster: &str,
+        source: &ServerFacts,
+        accepted: &[String],
+    ) -> Option<Blocker> {
+        let code = Vec::from_iter(replicated(source).flat_map(|database| database.reaching_code.clone()));
+        let UntrustedCode { error, functions, accept } =
+            untrusted_code(&self.raft, cluster, &code, accepted)?;
+        let items = first_items(functions.iter().cloned(), functions.len());
+        Some(by_name(blocker(error, Some(APPLY_PRIVILEGES), items), accept))
     }
 
     /// Facts about every declared pooler whose agent responds.
@@ -109,12 +110,16 @@ fn direct_clients_blocker(
     if poolers == 0 {
         return Some(blocker(error, Some(DIRECT_CLIENTS), items));
     }
-    let names = Vec::from_iter(BTreeSet::from_iter(found.keys().map(Group::accept)));
     let error = error.with_hint(format!(
         "The value {DIRECT_CLIENTS}:ROLE accepts the clients of one role, and \"--accept {DIRECT_CLIENTS}\" all clients."
     ));
-    let all = blocker(error, Some(DIRECT_CLIENTS), items);
-    Some(if names.join(",").len() <= MAX_NAMES_BYTES { Blocker { accept: names, ..all } } else { all })
+    Some(by_name(blocker(error, Some(DIRECT_CLIENTS), items), found.keys().map(Group::accept).collect()))
+}
+
+/// Asks for these values instead of the one that accepts all, unless they are too many.
+fn by_name(all: Blocker, values: BTreeSet<String>) -> Blocker {
+    let values = Vec::from_iter(values);
+    if values.join(",").len() <= MAX_NAMES_BYTES { Blocker { accept: values, ..all } } else { all }
 }
 
 /// The logins of poolers that would fail after the switchover.

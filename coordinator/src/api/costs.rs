@@ -1,7 +1,7 @@
 //! The values of `--accept`, and what each costs. The test generates `docs/consents.md`.
 
 use pgleap_core::apply_health::{CONFLICTS, DDL, LAG, NO_QUORUM, NO_SYNCHRONOUS_STANDBY};
-use pgleap_core::check::{APPLY_PRIVILEGES, DIRECT_CLIENTS, REPLICA_IDENTITY};
+use pgleap_core::check::{APPLY_PRIVILEGES, DIRECT_CLIENTS};
 use pgleap_core::state::READS;
 use pgleap_proto::handover::{CONSUMERS, LARGE_OBJECTS, NEW_DATABASES, SUBSCRIPTIONS, UNLOGGED_TABLES};
 
@@ -11,7 +11,7 @@ use super::consents::{NO_ARCHIVE, POOLER_LOGINS};
 use super::unreplicated::MATERIALIZED_VIEWS;
 
 /// Those of a switchover or rollback.
-const SWITCHOVER: [(&str, &str); 23] = [
+const SWITCHOVER: [(&str, &str); 22] = [
     (
         LARGE_OBJECTS,
         "Large objects written since the conversion or the latest switchover are missing or outdated",
@@ -26,14 +26,13 @@ const SWITCHOVER: [(&str, &str); 23] = [
     (LAG, "Clients may wait up to `hold` for an attempt that is aborted"),
     (
         DDL,
-        "The schemas are not compared, and DDL that was not replayed stays missing. `ddl:NAME` accepts one object",
+        "Neither the schemas nor the OIDs of types are compared, and DDL that was not replayed stays missing. `ddl:NAME` accepts one object",
     ),
     (TYPES, "Clients that have cached the OID of such a type fail until they are restarted"),
     (
         APPLY_PRIVILEGES,
-        "Until the operation ends, the owners of the named code can read and change the other owners' tables on the subscriber",
+        "Until the operation ends, the owners of the named code can read and change the other owners' tables on the subscriber. `apply-privileges:ROLE` accepts the code of one role",
     ),
-    (REPLICA_IDENTITY, "An UPDATE or DELETE may have changed another row of the named tables"),
     (DIFFERING_ROWS, "The rows that a validation found to differ stay so"),
     (UNVALIDATED, "Changes that a bug of that minor release has lost go unnoticed"),
     (

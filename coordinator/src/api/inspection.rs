@@ -132,6 +132,8 @@ impl Api {
                 self.query_primary(topology, to.other(), query(false)),
                 self.query_primary(topology, to, query(accepted.is_some() && is_open(NO_ARCHIVE)))
             );
+            let source = source.and_then(|source| with_all_databases(source, topology, to.other()));
+            let target = target.and_then(|target| with_all_databases(target, topology, to));
             let uninspected = target.as_ref().err().map(|error| blocker(error.clone(), None, Vec::new()));
             let (source, target) = (source?, target.ok());
             let new = target.as_ref().filter(|_| accepted.is_some() && to == Side::New);
@@ -159,7 +161,11 @@ impl Api {
                 unreplicated::blockers(topology, (&source, target.as_ref()), operation.plan.replicates_ddl());
             blockers.splice(..0, uninspected);
             blockers.extend(consents);
-            blockers.extend(self.arisen_harms(&operation.plan.cluster, &source));
+            blockers.extend(self.reaching_code(
+                &operation.plan.cluster,
+                &source,
+                accepted.unwrap_or_default(),
+            ));
             let versions = [&source].into_iter().chain(&target).map(|server| server.version_num);
             blockers.extend(self.unvalidated_release(operation, topology, Vec::from_iter(versions)).await);
             blockers.extend(target.iter().flat_map(|target| match to {
@@ -223,6 +229,22 @@ impl Api {
             },
         )
     }
+}
+
+/// The facts of a replicated database that could not be inspected are empty, and would hide its blockers.
+fn with_all_databases(
+    server: ServerFacts,
+    topology: &TrafficTopology,
+    side: Side,
+) -> Result<ServerFacts, Diagnostic> {
+    let is_replicated = |name: &str| topology.cluster.databases.iter().any(|known| known.database == name);
+    let failed =
+        server.databases.iter().find(|one| !one.connect_error.is_empty() && is_replicated(&one.name));
+    let Some(database) = failed else { return Ok(server) };
+    let node = &topology.leader(side).what.name;
+    Err(Diagnostic::or_text(database.connect_diagnostic.as_ref(), &database.connect_error)
+        .with_code(Code::PrimaryUnreachable)
+        .context(format!("could not inspect database \"{}\" on {node}, the {side} primary", database.name)))
 }
 
 /// A reminder has the one value that accepts all of its kind.

@@ -39,6 +39,7 @@ mod step;
 mod switchover;
 mod task;
 mod undo_target;
+pub(crate) mod waivers;
 mod wal_watch;
 mod watch;
 

@@ -81,9 +81,10 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
             format!("idle slot \"{subject}\" on {name} was dropped or invalidated, and has been recreated"),
             "Check idle_replication_slot_timeout and max_slot_wal_keep_size.".into(),
         ),
-        Code::ResyncInProgress if condition.is_comparison() => {
-            (format!("table {subject} was rewritten, and its rows are being compared"), WAIT.into())
-        }
+        Code::ResyncInProgress if condition.is_comparison() => (
+            format!("table {subject} was rewritten or has equal rows, and its rows are being compared"),
+            WAIT.into(),
+        ),
         Code::ResyncInProgress => {
             (format!("table {subject} is being resynchronized on {name}"), WAIT_FOR_TABLES.into())
         }

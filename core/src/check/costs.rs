@@ -82,6 +82,7 @@ pub const HARMS: &[(&str, &str)] = &[
     ),
     ("certificates", "A man in the middle can read and change the replicated data"),
     ("collations", "Queries may miss rows that sort into another range partition"),
+    ("constraints", "Replication stops at a row that fails the constraint on the subscriber"),
     (
         "event-triggers",
         "`ALWAYS` and `REPLICA` event triggers neither audit nor prevent DDL that runs in replica mode",
@@ -90,10 +91,6 @@ pub const HARMS: &[(&str, &str)] = &[
     (
         "pglogical",
         "An UPDATE of a row with a long key ends replication. With `csvlog`, the log can show the replication password",
-    ),
-    (
-        "replica-identity",
-        "An UPDATE or DELETE may change another row on the subscriber, and only `validate` finds that",
     ),
     (
         "synchronous",

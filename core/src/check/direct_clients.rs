@@ -27,7 +27,7 @@ pub struct Group {
 }
 
 /// A name that needs no quoting in a shell, and has no separator.
-fn word(name: &str) -> String {
+pub(super) fn word(name: &str) -> String {
     if name.is_empty() {
         "-".to_owned()
     } else {

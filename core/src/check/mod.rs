@@ -2,7 +2,6 @@
 //!
 //! Each check has its own file in `checks/`; [`TABLE`] lists them.
 
-mod arisen;
 mod checks;
 mod cloning;
 pub mod costs;
@@ -14,13 +13,13 @@ mod facts;
 mod known_bugs;
 mod logins;
 pub mod owners;
+mod reaching_code;
 mod ready;
 mod rehearsal;
 mod releases;
 mod sql_only;
 mod waivers;
 
-pub use arisen::{APPLY_PRIVILEGES, Arisen, REPLICA_IDENTITY, arisen};
 pub(crate) use checks::certificates;
 pub use checks::{TABLE, archives_nothing, can_lose_changes, changes_characters, files_needed};
 pub(crate) use cloning::Cloning;
@@ -31,6 +30,7 @@ pub(crate) use evaluate::NOT_CHECKED;
 pub use evaluate::{Check, Need, Problem, Verdict, run, run_some};
 pub use facts::{Facts, NewView, OldView, View, operation_queries, queries, replicated};
 pub use logins::Logins;
+pub use reaching_code::{APPLY_PRIVILEGES, APPLY_PRIVILEGES_PREFIX, UntrustedCode};
 pub use ready::{Unready, ready};
 pub use rehearsal::rehearsal;
 pub use sql_only::run_on_server;

@@ -3,7 +3,7 @@
 
 use pgleap_common::pg_version::Feature;
 use pgleap_common::statements::ddl::APPLIED_CODE;
-use pgleap_proto::agent::{CureFacts, DatabaseFacts, ExtensionContent, ExtensionFacts};
+use pgleap_proto::agent::{CureFacts, DatabaseFacts, ExtensionContent, ExtensionFacts, Refusal};
 use pgleap_proto::handover::MAX_UNLOGGED_BYTES;
 use pgleap_proto::step::CollationVersion;
 use pgleap_proto::traffic::ForeignServer;
@@ -14,8 +14,8 @@ use tokio_postgres::Row;
 use super::refusals;
 use crate::extensions::content_of_extensions;
 use crate::hazards::{
-    CODE_AUTHORS, FORCED_ROW_SECURITY, MIXED_OWNERS, REPLICA_TRIGGERS, UNLOGGED, UNQUALIFIED_FUNCTIONS,
-    unreplicable_tables,
+    self, CHANGEABLE_CHECKS, CODE_AUTHORS, FORCED_ROW_SECURITY, MIXED_OWNERS, REPLICA_TRIGGERS, UNLOGGED,
+    UNQUALIFIED_FUNCTIONS, unreplicable_tables,
 };
 use crate::sql::Session;
 use crate::{collations, large_objects, neighbors, unlogged};
@@ -101,11 +101,10 @@ pub(super) async fn fill(
     }
     if !for_switchover {
         add_prerequisites(&session, facts).await?;
-    } else if !session.uses_pglogical() {
-        facts.refusals.extend(refusals::ALIKE_ROWS.ask(&session).await?);
-        if !session.version().has(Feature::ApplyAsOwner) {
-            add_applied_code(&session, facts).await?;
-        }
+    } else if hazards::shares_privileges(&session) {
+        let rows = session.query(&hazards::reaching_code_query(&session), &[]).await;
+        let rows = rows.with_context(|| "could not list the code that replication runs")?;
+        facts.reaching_code = hazards::reaching_code(&facts.name, &rows);
     }
     neighbors::foreign_servers(&session).await
 }
@@ -139,7 +138,8 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.generated_identity = names(session, GENERATED_IDENTITY).await?;
     facts.refused_columns = names(session, REFUSED_COLUMNS).await?;
     facts.replica_triggers = names(session, REPLICA_TRIGGERS).await?;
-    add_applied_code(session, facts).await?;
+    facts.applied_functions = names(session, APPLIED_CODE).await?;
+    facts.mixed_owners = names(session, MIXED_OWNERS).await?;
     facts.code_authors = names(session, CODE_AUTHORS).await?;
     facts.foreign_attribute_options = names(session, ATTRIBUTE_OPTIONS).await?;
     facts.slow_tables = names(session, super::writes::SLOW_TABLES).await?;
@@ -150,6 +150,11 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     facts.overflowing_keys.truncate(MAX_LISTED);
     facts.collations = collations(session).await?;
     facts.refusals = refusals::find(session, session.version().0).await?;
+    let (items, fixes) = with_fixes(session, CHANGEABLE_CHECKS).await?;
+    facts
+        .refusals
+        .extend((!items.is_empty()).then(|| Refusal { question: "changeable-checks".into(), items }));
+    facts.cures.extend(fixes);
     facts.text_search_files = names(session, TEXT_SEARCH_FILES).await?;
     if session.uses_pglogical() {
         return Ok(());
@@ -159,12 +164,6 @@ async fn add_prerequisites(session: &Session, facts: &mut DatabaseFacts) -> Resu
     let (publications, fixes) = with_fixes(session, ALL_TABLES_PUBLICATIONS).await?;
     facts.all_tables_publications = publications;
     facts.cures.extend(fixes);
-    Ok(())
-}
-
-async fn add_applied_code(session: &Session, facts: &mut DatabaseFacts) -> Result<()> {
-    facts.applied_functions = names(session, APPLIED_CODE).await?;
-    facts.mixed_owners = names(session, MIXED_OWNERS).await?;
     Ok(())
 }
 

@@ -13,6 +13,7 @@ use pgleap_proto::agent::{
 };
 use pgleap_proto::traffic::ForeignServer;
 use pgleap_system::error::redact::without_secrets;
+use pgleap_system::error::retry::despite_ddl;
 use pgleap_system::error::values::statement;
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::Row;
@@ -106,8 +107,12 @@ async fn with_contents(
     request: &NodeQuery,
 ) -> (DatabaseFacts, Vec<ForeignServer>) {
     if item.allow_connections {
-        match database::fill(node, &mut item, request.for_switchover).await {
-            Ok(servers) => return (item, servers),
+        let fill = || async {
+            let mut filled = item.clone();
+            database::fill(node, &mut filled, request.for_switchover).await.map(|servers| (filled, servers))
+        };
+        match despite_ddl(fill).await {
+            Ok(found) => return found,
             Err(error) => {
                 (item.connect_error, item.connect_diagnostic) = (error.to_string(), Some(error.diagnostic))
             }

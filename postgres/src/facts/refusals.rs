@@ -23,7 +23,7 @@ WITH RECURSIVE holds (part, whole) AS @materialized() (
 }
 pub(super) use with_type_parts;
 
-pub(super) struct Query {
+struct Query {
     name: &'static str,
     /// The query applies only to servers older than this major version.
     below: u32,
@@ -31,17 +31,14 @@ pub(super) struct Query {
 }
 
 impl Query {
-    pub(super) async fn ask(&self, session: &Session) -> Result<Option<Refusal>> {
+    async fn ask(&self, session: &Session) -> Result<Option<Refusal>> {
         let items = names(session, self.sql).await?;
         Ok((!items.is_empty()).then(|| Refusal { question: self.name.to_owned(), items }))
     }
 }
 
-pub(super) const ALIKE_ROWS: Query =
-    Query { name: "alike-rows", below: u32::MAX, sql: crate::hazards::ALIKE_ROWS };
-
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 18] = [
+const QUERIES: [Query; 17] = [
     Query {
         name: "session-libraries",
         below: u32::MAX,
@@ -51,7 +48,6 @@ const QUERIES: [Query; 18] = [
                 AND (setrole = 0 OR setrole IN (SELECT oid FROM pg_roles WHERE rolcanlogin))
                 AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn) ORDER BY 1",
     },
-    ALIKE_ROWS,
     // A value is moved out of line only from a row of 2 kB, and only after all longer ones.
     Query {
         name: "long-keys",

@@ -37,7 +37,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         "CREATE TABLE item (id int PRIMARY KEY); ALTER TABLE item OWNER TO etl",
         "CREATE FUNCTION fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true'; ALTER FUNCTION fits OWNER TO etl",
         "ALTER TABLE item ADD CHECK (fits(id)), ADD CONSTRAINT reads CHECK (query_to_xml('SELECT', true, true, '') IS NOT NULL)",
-        "CREATE EXTENSION citext; CREATE TABLE invited (mails citext[]); ALTER TABLE invited REPLICA IDENTITY FULL",
+        "CREATE TABLE token (id int PRIMARY KEY, made date CHECK (made <= now()), ends date CHECK (ends > now()))",
         "ALTER SYSTEM SET synchronous_standby_names = '*'",
         "SELECT pg_reload_conf()",
     ] {
@@ -51,7 +51,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         "without a password: line 4, line 5, line 6.",
         "fits(integer) (owner etl)",
         "query_to_xml in constraint reads (owner etl)",
-        "public.invited.mails",
+        "stop replication: constraint token_ends_check of table public.token.",
         "not installed: adminpack",
         "that no standby has",
     ];
@@ -62,7 +62,13 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
     std::fs::write(&hba, format!("{restricted}{harmless}{rules}"))?;
     for statement in [
         "ALTER FUNCTION fits OWNER TO postgres; ALTER TABLE item DROP CONSTRAINT reads",
-        "ALTER TABLE invited ADD id serial PRIMARY KEY, REPLICA IDENTITY DEFAULT",
+        &fleet
+            .pgleap(&["check", "ledger", "--quick", "--fix-sql"])
+            .await?
+            .stdout
+            .lines()
+            .filter(|line| line.contains("token_ends_check") && line.starts_with("ALTER"))
+            .collect::<String>(),
         "ALTER ROLE etl RESET session_preload_libraries",
         "ALTER SYSTEM SET synchronous_standby_names = o2",
         "SELECT pg_reload_conf()",
@@ -302,17 +308,18 @@ async fn later_harms_need_consent_and_later_failures_are_shown() -> Result<()> {
     let mut scenario = Scenario::ready(&[]).await?;
     let (fleet, old, new) = (&scenario.fleet, scenario.leader(Side::Old), scenario.leader(Side::New));
     old.execute("postgres", DURING_THE_OPERATION).await?;
-    old.until("postgres", "SELECT 1 FROM pg_stat_user_tables WHERE relname = 'terms' AND n_tup_del > 0")
+    new.until("postgres", "SELECT 1 FROM pg_tables WHERE tablename = 'terms'").await?;
+    new.until("postgres", "SELECT 1 FROM public.terms HAVING array_agg(length)::text = '{\"1 mon\"}'")
         .await?;
     let refused = fleet.pgleap(&["switchover", &fleet.name, "--accept", ACCEPT_WATCHED]).await?;
     let named =
-        ["public.fits(integer) (owner app) can reach the tables of app, postgres", "public.terms.length"];
+        ["public.fits(integer) (owner app) can reach the tables of app, postgres", "apply-privileges:app"];
     ensure!(refused.code == 1 && named.iter().all(|one| refused.stderr.contains(one)), "{}", refused.text());
 
     // The pooler has the application's password, and only the new cluster refuses it.
     let _client = connect(&fleet.pooled("shop").remove(0)).await?;
     switching::repair(new, "postgres", "ALTER ROLE app CONNECTION LIMIT 0").await?;
-    let accept = format!("{ACCEPT_WATCHED},apply-privileges,replica-identity,ddl");
+    let accept = format!("{ACCEPT_WATCHED},apply-privileges:app,ddl");
     let moved =
         fleet.begin(&["switchover", &fleet.name, "--accept", &accept]).end(SWITCHOVER_TIMEOUT).await?;
     ensure!(moved.code == 7 && moved.stderr.contains("user \"app\" cannot log in"), "{}", moved.text());

@@ -17,6 +17,7 @@ use tokio_postgres::Statement;
 use super::{check_migrated, prepare_all};
 use crate::replication::globals;
 use crate::replication::view::{View, missing_field};
+use crate::switchover::reaching_code::CodeQuery;
 use crate::switchover::sessions::{Sessions, check_none_prepared, check_primary, flushed};
 use crate::switchover::tables::Schema;
 use crate::switchover::unlogged::Unlogged;
@@ -34,6 +35,7 @@ pub(in crate::switchover) struct Source {
     pub marks: Vec<Statement>,
     pub schemas: Vec<Schema>,
     pub unlogged: Vec<Unlogged>,
+    pub code: Vec<CodeQuery>,
     pub options: HandoverOptions,
     /// Set when the node is fenced: the time until which the fence holds unless it is sealed, and the reply
     /// to the Fence call.
@@ -116,6 +118,7 @@ pub(in crate::switchover) async fn source(
     let mut fence = fence::prepare(&call.config, node, &view.cluster.operation, &view.logins()).await?;
     let schemas = try_join_all(sessions.0.iter().map(|database| Schema::prepare(&view, database))).await?;
     let unlogged = try_join_all(sessions.0.iter().map(Unlogged::prepare)).await?;
+    let code = try_join_all(sessions.0.iter().map(CodeQuery::prepare)).await?;
     let sequences =
         schemas.iter().flat_map(|schema| schema.reader.states(&schema.reader.positions)).collect();
     notes.extend(unfenced_clients(&view, session, &fence).await?);
@@ -136,7 +139,10 @@ pub(in crate::switchover) async fn source(
     let token = call.token.clone();
     // When this node subscribes again, it starts from the other cluster's initial state.
     globals::forget_base(&call.config.state_dir, &view.cluster.operation, node)?;
-    Ok((Source { token, view, sessions, fence, marks, schemas, unlogged, options, fenced: None }, reply))
+    Ok((
+        Source { token, view, sessions, fence, marks, schemas, unlogged, code, options, fenced: None },
+        reply,
+    ))
 }
 
 /// Checks that the marker table has both of its rows in every database.

@@ -308,7 +308,8 @@ BEGIN
     END IF;
     IF {schema}.has_remote() THEN PERFORM {schema}.refuse(TG_TAG, SQLERRM, NULL); END IF;
     -- The application's statement does not fail because it could not be recorded, but the subscriber learns of it.
-    PERFORM {schema}.send(TG_TAG, sources[1] ->> 'statement', '{}', '{}', 'it could not be recorded: ' || SQLERRM, role)
+    PERFORM {schema}.send(TG_TAG, CASE WHEN TG_TAG !~ 'USER MAPPING|SUBSCRIPTION' THEN sources[1] ->> 'statement' END,
+      '{}', '{}', 'it could not be recorded: ' || SQLERRM, role)
     WHERE current_setting('pgleap.local', true) IS DISTINCT FROM 'on';
   END;
   IF TG_TAG = 'DROP OWNED' AND NOT is_replay THEN PERFORM {schema}.drop_unused_readers(true); END IF;

@@ -51,7 +51,7 @@ BEGIN
   PERFORM {schema}.mute_triggers(NOT is_publisher) WHERE is_publisher <> {schema}.is_subscriber();
   IF NOT is_publisher THEN
     PERFORM {schema}.list_all_tables() FROM pg_publication WHERE oid = {schema}.publication() AND puballtables;
-    PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f'));
+    PERFORM {schema}.add_equality(ARRAY(SELECT oid FROM pg_class WHERE relreplident = 'f')), {schema}.watch_twins(NULL);
     PERFORM {schema}.report_unpublished();
     -- A subscriber's own statements have been sent, or were never meant to be. A later gap must not deliver them.
     UPDATE {schema}.ddl SET facts = facts - 'lsn' WHERE outcome IS NULL AND facts ? 'lsn' AND {schema}.is_subscriber();

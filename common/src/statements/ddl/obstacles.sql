@@ -74,7 +74,7 @@ BEGIN
       PERFORM {schema}.lock_tables(ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgfoid = announce), 'ROW EXCLUSIVE');
       -- A running statement would still call a row-level trigger after its function is gone.
       PERFORM {schema}.lock_tables(array_agg(tgrelid), 'SHARE') FROM pg_trigger WHERE tgfoid = announce AND tgtype = 31;
-      PERFORM {schema}.drop_internal_triggers(announce);
+      PERFORM {schema}.drop_internal_triggers(announce), {schema}.unwatch_twins(NULL);
       RETURN;
     EXCEPTION WHEN lock_not_available THEN
       IF attempts_left = 0 THEN RAISE; END IF;

@@ -111,6 +111,7 @@ END $$;
 -- lacks it during that statement. `rewatch_tables` ends this.
 CREATE FUNCTION {schema}.unwatch_for_statement(tables oid[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
+  PERFORM {schema}.unwatch_twins(tables) WHERE NOT {schema}.is_restricted();
   IF @replicates_truncate() OR tables = '{}' THEN RETURN; END IF;
   PERFORM {schema}.lock_tables(tables, 'SHARE ROW EXCLUSIVE');
   PERFORM {schema}.unwatch_tables(tables);

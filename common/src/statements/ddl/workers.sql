@@ -180,6 +180,7 @@ DECLARE
   tables oid[];
   statement text;
 BEGIN
+  PERFORM {schema}.watch_twins(only_tables);
   IF {schema}.major() >= 16 AND NOT {schema}.is_restricted() THEN
     PERFORM {schema}.lend_to_owners({schema}.logged(coalesce(only_tables,
       ARRAY(SELECT oid FROM pg_class WHERE relkind = 'r' AND NOT relacl @> acldefault('r', relowner)))));
@@ -280,7 +281,7 @@ DECLARE
   worker regrole := {schema}.worker();
   statement text;
 BEGIN
-  PERFORM {schema}.revoke_from_owners();
+  PERFORM {schema}.revoke_from_owners(), {schema}.unwatch_twins(NULL);
   IF worker IS NULL THEN RETURN; END IF;
   LOCK {schema}.by_hand IN SHARE UPDATE EXCLUSIVE MODE;
   PERFORM {schema}.return_sequences();

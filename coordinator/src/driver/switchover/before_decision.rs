@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::prepare::Participants;
 use super::{Attempt, Failure, Measured, Superseded, checkpoint, millis, reach};
+use crate::driver::waivers::untrusted_code;
 use pgleap_core::apply_health::DDL;
 use pgleap_core::state::Command;
 
@@ -80,6 +81,10 @@ impl Attempt<'_> {
         let fenced = source.answer(window.until, "lock out clients", client.fence(request)).await?;
         measured.add("fence", began);
         measured.extend("fence", fenced.timings);
+        let (raft, cluster) = (&self.task.context.raft, &self.operation.plan.cluster);
+        if let Some(code) = untrusted_code(raft, cluster, &fenced.reaching_code, &self.switchover.accepted) {
+            return Err(Failure { reason: Box::new(code.error), evidence: code.functions, again: false });
+        }
         checkpoint("switchover.fenced").await?;
         Ok(Lockout {
             mark: fenced.mark,

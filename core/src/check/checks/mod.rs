@@ -22,6 +22,7 @@ mod cluster_managers;
 mod collations;
 mod column_types;
 mod connections;
+mod constraints;
 mod conversion;
 mod copy_forecast;
 mod databases;
@@ -166,6 +167,7 @@ pub static TABLE: &[Check] = &[
     generated_columns::CHECK,
     row_security::CHECK,
     search_path::CHECK,
+    constraints::CHECK,
     prepared_transactions::CHECK,
     long_transactions::CHECK,
     subscriptions::CHECK,

@@ -1,6 +1,6 @@
 //! Every table has a replica identity.
 
-use super::{Check, Method, Problem, Verdict, View, answer, few, in_databases};
+use super::{Check, Method, Problem, Verdict, View, few, in_databases};
 
 pub(super) const CHECK: Check = Check {
     name: "replica-identity",
@@ -13,28 +13,6 @@ pub(super) const CHECK: Check = Check {
 };
 
 fn run(view: &View<'_>) -> Verdict {
-    let mut problems = without_identity(view)?;
-    if !view.cluster.uses_pglogical() {
-        problems.extend(with_alike_rows(view)?);
-    }
-    Some(problems)
-}
-
-fn with_alike_rows(view: &View<'_>) -> Verdict {
-    in_databases(
-        view,
-        |db| answer(db, "alike-rows"),
-        |subject, columns| {
-            let message = format!(
-                "different values are equal in these columns of tables without a key, so an UPDATE or DELETE may change another row on the subscriber: {}",
-                few(columns)
-            );
-            Problem::harm(subject, message, "Add a primary key, and set REPLICA IDENTITY DEFAULT.")
-        },
-    )
-}
-
-fn without_identity(view: &View<'_>) -> Verdict {
     in_databases(
         view,
         |db| &db.no_replica_identity,

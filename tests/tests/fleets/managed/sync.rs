@@ -11,7 +11,7 @@ const DATABASE: &str = "postgres";
 const SCHEMA: &str = "SET ROLE postgres; CREATE SCHEMA many; SET search_path = many; \
     DO $$ BEGIN FOR n IN 1..120 LOOP \
       EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY); INSERT INTO t%1$s VALUES (%1$s)', n); END LOOP; END $$; \
-    CREATE TABLE strict (id int PRIMARY KEY CHECK (id > 0 OR current_setting('server_version_num')::int < 180000)); \
+    CREATE TABLE strict (id int PRIMARY KEY CHECK (id > 0 OR version() !~ '^PostgreSQL 18')); \
     INSERT INTO strict VALUES (1), (-1)";
 
 const ROWS: &str = "SELECT string_agg(relname || query_to_xml( \
@@ -46,6 +46,8 @@ async fn copy_swap_and_repair(scenario: &Scenario) -> Result<()> {
         "DROP TABLE t2; ALTER TABLE t2_new RENAME TO t2",
         "ALTER TABLE t3 RENAME TO other; INSERT INTO other VALUES (0); ALTER TABLE t4 RENAME TO t3",
         "INSERT INTO t2 VALUES (-1); INSERT INTO t3 VALUES (-1)",
+        "CREATE TABLE twins (id numeric); INSERT INTO twins VALUES (1.0), (1.00)",
+        "DELETE FROM twins WHERE scale(id) = 2",
     ] {
         old.execute(DATABASE, &format!("SET ROLE postgres; SET search_path = many; {statement}")).await?;
     }

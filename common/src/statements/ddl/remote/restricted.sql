@@ -151,6 +151,26 @@ CREATE OR REPLACE FUNCTION {schema}.drop_internal_triggers(function regproc) RET
   FROM pg_trigger WHERE tgfoid = function
 $$;
 
+-- With ordinary triggers. They stay on a publisher, where DROP TRIGGER would lock out clients.
+CREATE OR REPLACE FUNCTION {schema}.add_twin_triggers(id regclass) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE NOWAIT', id);
+  PERFORM {schema}.run_internal(string_agg(concat(
+    CASE WHEN t.oid IS NULL THEN
+      format('CREATE TRIGGER %I AFTER UPDATE OR DELETE ON %s FOR EACH ROW EXECUTE FUNCTION {schema}.%I();',
+        name, id, proname)
+    END,
+    format('ALTER TABLE ONLY %s ENABLE REPLICA TRIGGER %I;', id, coalesce(tgname, name))), ''))
+  FROM pg_proc p LEFT JOIN pg_trigger t ON tgrelid = id AND tgfoid = p.oid,
+    concat_ws('_', {schema_name}, proname, p.oid) AS name
+  WHERE pronamespace = '{schema}'::regnamespace AND proname IN ('find_twin', 'note_twin');
+END $$;
+
+CREATE OR REPLACE FUNCTION {schema}.unwatch_twins(only_tables oid[]) RETURNS void LANGUAGE sql AS $$
+  SELECT {schema}.run_internal(string_agg(format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass), ';'))
+  FROM {schema}.twin_triggers() WHERE (tgrelid = ANY (only_tables)) IS NOT FALSE
+$$;
+
 -- These have no substitute. `pgleap check` and publisher.sql keep out what would need them.
 CREATE OR REPLACE FUNCTION {schema}.restore_checks(relation oid, saved jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE OR REPLACE FUNCTION {schema}.note_triggers(triggers oid[], is_replicated boolean) RETURNS void
