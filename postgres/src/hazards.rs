@@ -218,36 +218,61 @@ WHERE c.generated IS NOT NULL OR CASE c.relreplident WHEN 'n' THEN true WHEN 'd'
   ELSE t.col IS NOT NULL AND NOT c.is_primary END
 ORDER BY 1";
 
-/// CHECK constraints that a row can pass on the publisher, and fail later or in another session. A condition such as
-/// `created <= now()` stays true. The other columns are those of `NO_REPLICA_IDENTITY`.
-pub(crate) const CHANGEABLE_CHECKS: &str = r#"
-SELECT format('constraint %I of %s %s', conname, lower(kind), owner),
-  format('ALTER %1$s %2$s DROP CONSTRAINT %3$I%4$s ADD CONSTRAINT %3$I '
-    'CHECK (current_setting(''session_replication_role'') = ''replica'' OR %5$s) NOT VALID;',
-    kind, owner, conname, CASE kind WHEN 'DOMAIN' THEN '; ALTER DOMAIN ' || owner ELSE ',' END, expression),
+/// CHECK constraints that a row can pass on the publisher, and fail later or in another session. Only a limit such as
+/// `created <= now()` on a `timestamptz` stays true, because dates depend on the session's time zone. The other columns
+/// are those of `NO_REPLICA_IDENTITY`.
+pub const CHANGEABLE_CHECKS: &str = r#"
+WITH RECURSIVE calls AS (
+  SELECT k.oid, proname, prosrc, prolang, provolatile,
+    'timestamptz'::regtype = ANY (proargtypes::oid[] || prorettype) AS has_time_zone
+  FROM pg_catalog.pg_constraint k, regexp_matches(conbin::text, ':(?:op)?funcid (\d+)', 'g') AS called,
+    LATERAL (SELECT * FROM pg_catalog.pg_proc WHERE oid = called[1]::oid OFFSET 0) AS p
+  WHERE contype = 'c' AND k.oid >= 16384 AND (provolatile <> 'i' OR prolang > 13)),
+suspects AS (
+  SELECT k.oid, conname, conrelid, connoinherit, pg_get_expr(conbin, conrelid) AS expression,
+    CASE conrelid WHEN 0 THEN 'DOMAIN ' || (pg_identify_object('pg_type'::regclass, contypid, 0)).identity
+      ELSE format('TABLE %s.%I', relnamespace::regnamespace, relname) END AS owner
+  FROM pg_catalog.pg_constraint k LEFT JOIN pg_catalog.pg_class c ON c.oid = conrelid
+  WHERE contype = 'c' AND k.oid >= 16384 AND coninhcount = 0 AND coalesce(relpersistence = 'p', convalidated)
+    AND (conbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR k.oid IN (SELECT oid FROM calls))
+  OFFSET 0),
+heirs(oid, relation) AS (
+  SELECT oid, conrelid FROM suspects WHERE NOT connoinherit
+  UNION SELECT oid, inhrelid FROM heirs JOIN pg_catalog.pg_inherits ON inhparent = relation)
+SELECT format('constraint %I of %s', conname, regexp_replace(owner, '^\w+ ', '')),
+  concat_ws(' ', format('BEGIN; ALTER %s DROP CONSTRAINT %I;', owner, conname),
+    (
+      SELECT string_agg(format('ALTER TABLE %s.%I DROP CONSTRAINT IF EXISTS %I;', connamespace::regnamespace, relname,
+        own.conname), ' ' ORDER BY coninhcount, c.oid)
+      FROM heirs h JOIN pg_catalog.pg_constraint own ON own.conrelid = relation
+        JOIN pg_catalog.pg_class c ON c.oid = relation
+      WHERE h.oid = s.oid AND own.oid <> s.oid AND own.conname = s.conname AND conislocal
+    ),
+    format('ALTER %s ADD CONSTRAINT %I CHECK (current_setting(%L) = %L OR %s)%s NOT VALID;', owner, conname,
+      'session_replication_role', 'replica', expression, CASE WHEN connoinherit THEN ' NO INHERIT' END),
+    format('COMMENT ON CONSTRAINT %I ON %s IS ', conname, regexp_replace(owner, '^TABLE ', ''))
+      || quote_literal(obj_description(s.oid, 'pg_constraint')) || ';',
+    'COMMIT;'),
   false
-FROM (
-    SELECT conname, conrelid, conbin, CASE conrelid WHEN 0 THEN 'DOMAIN' ELSE 'TABLE' END AS kind,
-      CASE conrelid WHEN 0 THEN (pg_identify_object('pg_type'::regclass, contypid, 0)).identity
-        ELSE format('%s.%I', relnamespace::regnamespace, relname) END AS owner
-    FROM pg_catalog.pg_constraint k LEFT JOIN pg_catalog.pg_class c ON c.oid = conrelid
-    WHERE contype = 'c' AND k.oid >= 16384 AND coninhcount = 0 AND coalesce(relpersistence = 'p', convalidated)
-      AND (conbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR EXISTS (
-        SELECT FROM regexp_matches(conbin::text, ':funcid (\d+)', 'g') AS called
-        WHERE (SELECT provolatile <> 'i' FROM pg_catalog.pg_proc WHERE oid = called[1]::oid)))
-    OFFSET 0
-  ) AS not_immutable,
-  pg_get_expr(conbin, conrelid) AS expression,
+FROM suspects s,
   regexp_replace(
-    regexp_replace(replace(expression, '''now''::text', 'now()'), '''[^'']*''|"[^"]*"', '_', 'g'),
-    '\m((now|(clock|statement|transaction)_timestamp)\(\)|(CURRENT_|LOCAL)(DATE|TIMESTAMP)\M|age\((?![^,]*,))', '`', 'g'
-  ) AS outline
+    regexp_replace(replace(expression, '''now''::text', 'CURRENT_DATE'), '''[^'']*''|"[^"]*"', '_', 'g'),
+    '\m((now|(clock|statement|transaction)_timestamp)\(\)|CURRENT_TIMESTAMP\M)', '`', 'g') AS outline,
+  CAST('\m(CURRENT_(USER|ROLE|SCHEMA|DATE|TIME)|SESSION_USER|LOCALTIME(STAMP)?)\M|\mage\((?![^,]*,)'
+    '|\m(current_setting|current_schema|inet_client_addr|pg_backend_pid|txid_current|currval)\(' AS text) AS of_session
 WHERE expression !~ 'session_replication_role'
-  AND (outline ~ ('\m(CURRENT_(USER|ROLE|SCHEMA|TIME)|(SESSION_)?USER|LOCALTIME)\M'
-      || '|\m(current_setting|current_schema|inet_client_addr|pg_backend_pid|txid_current|currval)\(')
+  AND (outline ~ of_session OR outline ~ '\mUSER\M'
     OR EXISTS (
       SELECT FROM regexp_split_to_table(outline, ' (AND|OR) ') AS term
-      WHERE term ~ '`' AND (outline ~ '\(NOT |CASE' OR term !~ '^[^`]* <=? [^<>]*$|^[^<>]* >=? [^`]*$')))
+      WHERE term ~ '`' AND (outline ~ '\(NOT |CASE' OR term !~ '^[^`]* <=? [^<>]*$|^[^<>]* >=? [^`]*$'))
+    OR EXISTS (
+      SELECT FROM calls
+      WHERE oid = s.oid AND CASE
+        WHEN proname IN ('current_user', 'session_user', 'current_schema') THEN true
+        WHEN provolatile = 's' AND has_time_zone AND prolang = 12
+          THEN proname !~ '^(now|statement_timestamp|transaction_timestamp|timestamptz_(pl|mi)_interval)$'
+        ELSE prolang > 13 AND prosrc ~* (of_session || '|\m(now\(\)|(clock|statement|transaction|current)_timestamp\M)')
+      END))
 ORDER BY 1"#;
 
 /// Tables with a forced policy. From 16 on a subscription applies changes as the table's owner, and a forced

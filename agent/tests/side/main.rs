@@ -7,6 +7,7 @@ mod carry;
 #[path = "../fake/certificates.rs"]
 mod certificates;
 mod client;
+mod constraints;
 mod consumers;
 mod counters;
 mod crash;

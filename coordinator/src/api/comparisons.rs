@@ -267,6 +267,8 @@ fn evaluate_rows(mut results: Vec<Comparison>, cluster: &str, lacks_resync: bool
     };
     let error = Diagnostic::new(Code::ValidationFoundDifferences, message)
         .with_hint(format!("Run \"pgleap evidence {cluster}\" to see the keys, and {repair}."));
+    let wait = "For a table that is being resynchronized, waiting is enough.";
+    let error = if lacks_resync { error } else { error.with_hint(wait) };
     Some(blocker(error, Some(DIFFERING_ROWS), tables))
 }
 

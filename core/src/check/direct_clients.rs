@@ -27,7 +27,7 @@ pub struct Group {
 }
 
 /// A name that needs no quoting in a shell, and has no separator.
-pub(super) fn word(name: &str) -> String {
+fn word(name: &str) -> String {
     if name.is_empty() {
         "-".to_owned()
     } else {

@@ -7,7 +7,6 @@ use jiff::civil::Date;
 use pgleap_proto::traffic::ReachingCode;
 use pgleap_proto::{Code, Diagnostic};
 
-use super::direct_clients::word;
 use crate::fleet::WaiverSpec;
 
 /// The check, and the value of `--accept` for the code of all roles.
@@ -35,7 +34,7 @@ impl UntrustedCode {
         today: Date,
     ) -> Option<Self> {
         let subject = |code: &ReachingCode| format!("database \"{}\"", code.database);
-        let value = |code: &ReachingCode| format!("{APPLY_PRIVILEGES_PREFIX}{}", word(&code.author));
+        let value = |code: &ReachingCode| format!("{APPLY_PRIVILEGES_PREFIX}{}", escaped(&code.author));
         let is_trusted = |code: &ReachingCode| {
             waivers
                 .iter()
@@ -60,6 +59,13 @@ impl UntrustedCode {
     }
 }
 
+/// A name that needs no quoting in a shell, has no separator, and stands for no other role.
+fn escaped(role: &str) -> String {
+    let escape =
+        |c: char| if c.is_alphanumeric() || c == '_' { c.into() } else { format!("-{:x}-", u32::from(c)) };
+    role.chars().map(escape).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::civil::date;
@@ -80,8 +86,8 @@ mod tests {
             Vec::from_iter(untrusted.into_iter().flat_map(|found| found.accept)).join(",")
         };
         let (valid, expired) = (date(2027, 1, 2), date(2027, 1, 1));
-        assert_eq!(needed("", expired, ""), "apply-privileges:app,apply-privileges:h-r");
-        assert_eq!(needed("database \"other\"", valid, "apply-privileges:app"), "apply-privileges:h-r");
+        assert_eq!(needed("", expired, ""), "apply-privileges:app,apply-privileges:h-20-r");
+        assert_eq!(needed("database \"other\"", valid, "apply-privileges:app"), "apply-privileges:h-20-r");
         assert_eq!(needed("database \"app\"", valid, ""), "");
         assert_eq!(needed("", expired, APPLY_PRIVILEGES), "");
     }

@@ -37,7 +37,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         "CREATE TABLE item (id int PRIMARY KEY); ALTER TABLE item OWNER TO etl",
         "CREATE FUNCTION fits(int) RETURNS boolean LANGUAGE sql AS 'SELECT true'; ALTER FUNCTION fits OWNER TO etl",
         "ALTER TABLE item ADD CHECK (fits(id)), ADD CONSTRAINT reads CHECK (query_to_xml('SELECT', true, true, '') IS NOT NULL)",
-        "CREATE TABLE token (id int PRIMARY KEY, made date CHECK (made <= now()), ends date CHECK (ends > now()))",
+        "CREATE TABLE token (id int PRIMARY KEY, made timestamptz CHECK (made <= now()), ends date CHECK (ends > now()))",
         "ALTER SYSTEM SET synchronous_standby_names = '*'",
         "SELECT pg_reload_conf()",
     ] {
@@ -51,7 +51,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
         "without a password: line 4, line 5, line 6.",
         "fits(integer) (owner etl)",
         "query_to_xml in constraint reads (owner etl)",
-        "stop replication: constraint token_ends_check of table public.token.",
+        "stop replication: constraint token_ends_check of public.token.",
         "not installed: adminpack",
         "that no standby has",
     ];
@@ -67,7 +67,7 @@ async fn harmful_settings_are_refused_and_accepted_warnings_are_printed() -> Res
             .await?
             .stdout
             .lines()
-            .filter(|line| line.contains("token_ends_check") && line.starts_with("ALTER"))
+            .filter(|line| line.contains("token_ends_check") && line.starts_with("BEGIN"))
             .collect::<String>(),
         "ALTER ROLE etl RESET session_preload_libraries",
         "ALTER SYSTEM SET synchronous_standby_names = o2",

@@ -6,7 +6,7 @@ pub(super) const CHECK: Check = Check {
     name: "constraints",
     methods: Method::ALL,
     needs: &[],
-    verifies: "No CHECK constraint depends on the time or the session, other than by a limit such as created <= now().",
+    verifies: "No CHECK constraint, and no function that one calls directly, depends on the time, the time zone or the session. A limit such as created <= now() on a timestamptz is harmless.",
     why: "The subscriber checks each row again, later and in a session of its own. Replication stops at a row that fails there.",
     hint: "Exempt replicated rows. \"pgleap check CLUSTER --fix-sql\" prints the statements.",
     run,
@@ -24,7 +24,7 @@ fn run(view: &View<'_>) -> Verdict {
                     few(constraints)
                 ),
                 format!(
-                    "Exempt replicated rows with the statements that \"pgleap check {} --fix-sql\" prints. Clients are still checked.",
+                    "Exempt replicated rows with the statements that \"pgleap check {} --fix-sql\" prints. Clients are still checked, so the constraints can stay that way.",
                     view.cluster.name
                 ),
             )
