@@ -271,7 +271,8 @@ WHERE expression !~ 'session_replication_role'
         WHEN proname IN ('current_user', 'session_user', 'current_schema') THEN true
         WHEN provolatile = 's' AND has_time_zone AND prolang = 12
           THEN proname !~ '^(now|statement_timestamp|transaction_timestamp|timestamptz_(pl|mi)_interval)$'
-        ELSE prolang > 13 AND prosrc ~* (of_session || '|\m(now\(\)|(clock|statement|transaction|current)_timestamp\M)')
+        ELSE prolang > 13 AND prosrc !~ 'session_replication_role'
+          AND prosrc ~* (of_session || '|\m(now\(\)|(clock|statement|transaction|current)_timestamp\M)')
       END))
 ORDER BY 1"#;
 

@@ -8,8 +8,8 @@ use pgleap_postgres::sql::{ident, literal};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use tokio_postgres::Statement;
 
-use super::STATUS_HINT;
 use super::sessions::Database;
+use super::{STATUS_HINT, retriable};
 use crate::replication::view::View;
 
 /// The condition for rows of the table `ddl`. Those for `ALTER SYSTEM` are applied with the roles and settings.
@@ -60,8 +60,7 @@ impl LeftDdl {
             let message = format!(
                 "tables in database \"{database}\" may differ on node {node}, and are being compared"
             );
-            return Err(StepError::new(Code::DdlNotReplicated, message)
-                .with_hint("Try again when \"pgleap status\" no longer lists them."));
+            return Err(retriable(StepError::new(Code::DdlNotReplicated, message)));
         }
         if tag == REINDEX {
             let (database, node) = (&database.facts.database, &view.node().name);

@@ -77,6 +77,14 @@ fn exchanged_rows_are_repaired_before_a_switchover() {
             // As the monitor, for the columns of type json.
             run_locally(&pair, writer, &ddl::maintain(TAG, false));
         }
+        // A long transaction does not search any longer, except by an index.
+        let changes = "UPDATE amounts SET note = 'late'; UPDATE indexed SET note = 'late'";
+        run_locally(
+            &pair,
+            Side::New,
+            &format!("SET session_replication_role = replica; SELECT pg_sleep(10); {changes}"),
+        );
+        assert_eq!(due(&pair, Side::Old), "amounts");
         let watched = "SELECT count(DISTINCT tgrelid) FROM pg_trigger WHERE tgname ~ 'twin'";
         assert_eq!(pair.new.sql("app", watched).trim(), TWINS.len().to_string());
         run_locally(&pair, Side::New, &ddl::clean_up(TAG));

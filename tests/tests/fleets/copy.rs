@@ -28,7 +28,7 @@ async fn begin(options: Options, keys: &[(&str, &str)]) -> Result<Scenario> {
     scenario.leader(Side::Old).execute("shop", include_str!("copy.sql")).await?;
     scenario.fleet.file.copy =
         keys.iter().map(|(key, value)| ((*key).to_owned(), format!("\"{value}\""))).collect();
-    scenario.fleet.file.waivers.push("apply-privileges".into());
+    scenario.fleet.file.waivers.extend(["apply-privileges".into(), "constraints".into()]);
     scenario.fleet.apply().await?;
     scenario.load(ledger::Options { latin1, ..ledger::Options::light(10.0) }).await?;
     Ok(scenario)

@@ -3,29 +3,28 @@
 -- changed row. If there is one, the table is compared, and a switchover waits for the result.
 
 -- Runs as the apply worker, because planning may call users' functions. It can therefore only set a parameter.
-CREATE FUNCTION {schema}.find_twin() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+-- From version 16 on, the worker may reset that after each row.
+CREATE FUNCTION {schema}.find_twin() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp @without_jit(SET) AS $$
 DECLARE
-  scanned constant bigint := coalesce(nullif(current_setting('pgleap.scanned_bytes', true), ''), '0');
   query record;
   ignored text;
   may_have_twin boolean;
 BEGIN
-  IF current_setting('pgleap.twins', true) IN (TG_RELID::text, 'noted ' || TG_RELID) THEN RETURN NULL; END IF;
+  IF current_setting('pgleap.twins', true) = TG_RELID::text THEN RETURN NULL; END IF;
+  -- Access methods 403 and 405 are btree and hash.
   SELECT string_agg('t.' || quote_ident(attname), ', ') AS present,
     string_agg('($1).' || quote_ident(attname), ', ') AS changed,
     string_agg(format(' AND (t.%1$I = ($1).%1$I OR t.%1$I IS NULL AND ($1).%1$I IS NULL)', attname), '') FILTER (
       WHERE atttypid < 16384 AND EXISTS (
-        SELECT FROM pg_index JOIN pg_opclass o ON o.oid = indclass[0]
-        WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid AND indpred IS NULL AND opcdefault
-          AND opcmethod IN (403, 405))
+        SELECT FROM pg_index, unnest(indkey::int2[], indclass::oid[]) AS key(number, class)
+        WHERE indrelid = attrelid AND number = attnum AND indisvalid AND indpred IS NULL
+          AND (SELECT opcdefault AND opcmethod IN (403, 405) FROM pg_opclass WHERE oid = class))
     ) AS by_index
   INTO query
   FROM pg_attribute a WHERE attrelid = TG_RELID AND attnum > 0 AND NOT attisdropped AND @attgenerated(a) = '';
-  IF query.by_index IS NULL THEN
-    ignored := set_config('pgleap.scanned_bytes', (scanned + pg_relation_size(TG_RELID))::text, true);
-  END IF;
   -- One statement of the publisher must not become a scan for each of its rows.
-  may_have_twin := query.by_index IS NULL AND scanned > 100e6 OR row_security_active(TG_RELID)
+  may_have_twin := query.by_index IS NULL AND clock_timestamp() > now() + '10 s' OR row_security_active(TG_RELID)
     OR NOT (has_schema_privilege(TG_TABLE_SCHEMA, 'USAGE') AND has_table_privilege(TG_RELID, 'SELECT'));
   IF NOT may_have_twin THEN
     EXECUTE format(
@@ -41,17 +40,19 @@ END $$;
 CREATE FUNCTION {schema}.note_twin() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-  IF current_setting('pgleap.twins', true) = TG_RELID::text THEN
-    PERFORM {schema}.compare_for_twins(TG_RELID), set_config('pgleap.twins', 'noted ' || TG_RELID, true);
-  END IF;
+  IF current_setting('pgleap.twins', true) = TG_RELID::text THEN PERFORM {schema}.compare_for_twins(TG_RELID); END IF;
   RETURN NULL;
 END $$;
 
+-- Once in a transaction is enough.
 CREATE FUNCTION {schema}.compare_for_twins(of_table oid) RETURNS void LANGUAGE plpgsql {settings} AS $$
 BEGIN
   PERFORM {schema}.set_task(of_table, 'COMPARE', 'comparing', '{"blocks": true}')
   WHERE {schema}.is_subscriber()
-    AND NOT EXISTS (SELECT FROM {schema}.tasks() WHERE relation = of_table AND tag = 'RESYNC');
+    AND NOT EXISTS (
+      SELECT FROM {schema}.tasks() AS t
+      WHERE relation = of_table
+        AND (tag = 'RESYNC' OR facts ? 'blocks' AND (SELECT age(xmin) = 0 FROM {schema}.ddl WHERE id = t.id)));
 END $$;
 
 CREATE FUNCTION {schema}.twin_triggers() RETURNS TABLE (id oid, tgrelid oid, tgname name, tgenabled "char")
@@ -84,21 +85,21 @@ BEGIN
   LOOP
     BEGIN
       PERFORM {schema}.add_twin_triggers(keyless);
-      -- Rows may have been exchanged before.
-      PERFORM {schema}.compare_for_twins(keyless)
-      WHERE pg_stat_get_tuples_updated(keyless) + pg_stat_get_tuples_deleted(keyless) > 0
-        OR NOT current_setting('track_counts')::boolean;
-    EXCEPTION WHEN lock_not_available OR undefined_table THEN
+    EXCEPTION WHEN lock_not_available OR deadlock_detected OR undefined_table THEN
       -- `maintain` tries again.
       NULL;
     END;
+    -- Rows may have been exchanged without the triggers.
+    PERFORM {schema}.compare_for_twins(keyless)
+    WHERE pg_stat_get_tuples_updated(keyless) + pg_stat_get_tuples_deleted(keyless) > 0
+      OR NOT current_setting('track_counts')::boolean;
   END LOOP;
 END $$;
 
--- CREATE TRIGGER would show in dumps. Triggers fire in the order of their names.
-CREATE FUNCTION {schema}.add_twin_triggers(id regclass) RETURNS void LANGUAGE plpgsql AS $$
+-- CREATE TRIGGER would show in dumps. Triggers fire in the order of their names. The wait cancels an autovacuum.
+CREATE FUNCTION {schema}.add_twin_triggers(id regclass) RETURNS void LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 BEGIN
-  EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE NOWAIT', id);
+  EXECUTE format('LOCK TABLE ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', id);
   PERFORM {schema}.unwatch_twins(ARRAY[id]);
   -- Type 25 is AFTER UPDATE OR DELETE FOR EACH ROW.
   PERFORM {schema}.add_internal_trigger(id, format('pgleap_%s_%s', proname, oid), oid, 25, 'R', 'n')

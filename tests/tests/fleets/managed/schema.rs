@@ -22,7 +22,11 @@ pub(crate) fn supply(fleet: &Fleet, password: Option<&str>) -> Result<()> {
 
 async fn begin(options: Options) -> Result<Scenario> {
     let mut scenario = Scenario::begin(options).await?;
-    scenario.fleet.file.waivers.extend(["event-triggers".into(), "apply-privileges".into()]);
+    scenario
+        .fleet
+        .file
+        .waivers
+        .extend(["event-triggers", "apply-privileges", "constraints"].map(String::from));
     scenario.fleet.apply().await?;
     scenario.fleet.old.primary().execute("postgres", include_str!("schema.sql")).await?;
     supply(&scenario.fleet, Some("plain: ünd \\\\"))?;

@@ -152,9 +152,10 @@ CREATE OR REPLACE FUNCTION {schema}.drop_internal_triggers(function regproc) RET
 $$;
 
 -- With ordinary triggers. They stay on a publisher, where DROP TRIGGER would lock out clients.
-CREATE OR REPLACE FUNCTION {schema}.add_twin_triggers(id regclass) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {schema}.add_twin_triggers(id regclass) RETURNS void
+LANGUAGE plpgsql SET lock_timeout = '2s' AS $$
 BEGIN
-  EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE NOWAIT', id);
+  EXECUTE format('LOCK TABLE ONLY %s IN SHARE ROW EXCLUSIVE MODE', id);
   PERFORM {schema}.run_internal(string_agg(concat(
     CASE WHEN t.oid IS NULL THEN
       format('CREATE TRIGGER %I AFTER UPDATE OR DELETE ON %s FOR EACH ROW EXECUTE FUNCTION {schema}.%I();',
