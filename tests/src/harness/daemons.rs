@@ -198,6 +198,12 @@ impl Fleet {
 
     /// Stops all agents at the same moment with SIGTERM, and starts them again. Then does so with the first coordinator.
     pub async fn restart_all(&mut self) -> Result<()> {
+        // As the unit's ExecStop. Without it, a balancer gives up a server whose agent takes over a second to start.
+        for (host, agent) in &self.agents {
+            let mut command = self.base.command_on(host, self.base.join("bin/pgleap-agent"));
+            let status = command.arg("stand-in").arg("--config").arg(&agent.config).status()?;
+            anyhow::ensure!(status.success(), "the stand-in of {host} failed: {status}");
+        }
         std::thread::scope(|scope| {
             for process in self.agents.values_mut().filter_map(|agent| agent.process.as_mut()) {
                 scope.spawn(|| process.terminate());

@@ -121,6 +121,9 @@ async fn created_copied_renamed_and_dropped() -> Result<()> {
     new.execute("tenant", WRITE).await?;
     command(s, "replicate", &["tenant"]).await?;
     ensure!(old.value("tenant", oid).await? == before, "the renamed database was copied again");
+    // The old cluster would run the tenant's function with the privileges of other owners.
+    settled(s, "copy", Failed).await?;
+    command(s, "replicate", &["copy"]).await?;
     settled(s, "copy", Replicated).await?;
     until_gone(s, Side::Old, "scratch_1").await?;
     new.execute("postgres", "DROP DATABASE scratch_1").await?;
@@ -183,7 +186,7 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     s.fleet.held("n1", &failpoint("Copy"), TIMEOUT).await?;
     let refused = s.try_switch(Side::Old).await?.text();
     ensure!(refused.contains("--accept new-databases"), "{refused}");
-    s.fleet.pgleap_ok(&["switchover", name, "--accept", "new-databases,types"]).await?;
+    s.fleet.pgleap_ok(&["switchover", name, "--accept", "new-databases,types,apply-privileges:app"]).await?;
     s.fleet.release("n1", &failpoint("Copy"))?;
     is_clean(s, Side::Old, "behind").await?;
 
