@@ -5,7 +5,7 @@
 -- Runs as the apply worker, because planning may call users' functions. It can therefore only set a parameter.
 -- From version 16 on, the worker may reset that after each row.
 CREATE FUNCTION {schema}.find_twin() RETURNS trigger
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp @without_jit(SET) AS $$
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp @without_jit(SET) @generic_plans(SET) AS $$
 DECLARE
   query record;
   ignored text;
@@ -16,10 +16,11 @@ BEGIN
   SELECT string_agg('t.' || quote_ident(attname), ', ') AS present,
     string_agg('($1).' || quote_ident(attname), ', ') AS changed,
     string_agg(format(' AND (t.%1$I = ($1).%1$I OR t.%1$I IS NULL AND ($1).%1$I IS NULL)', attname), '') FILTER (
-      WHERE atttypid < 16384 AND EXISTS (
-        SELECT FROM pg_index, unnest(indkey::int2[], indclass::oid[]) AS key(number, class)
-        WHERE indrelid = attrelid AND number = attnum AND indisvalid AND indpred IS NULL
-          AND (SELECT opcdefault AND opcmethod IN (403, 405) FROM pg_opclass WHERE oid = class))
+      WHERE atttypid < 16384 AND attnum = ANY (ARRAY(
+        SELECT unnest(indkey) FROM pg_index
+        WHERE indrelid = TG_RELID AND indisvalid AND indpred IS NULL AND indclass[0] < 16384
+          AND (SELECT relam IN (403, 405) FROM pg_class WHERE oid = indexrelid)))
+        AND (SELECT typcategory IN ('B', 'D', 'N', 'S') OR typname = 'uuid' FROM pg_type WHERE oid = atttypid)
     ) AS by_index
   INTO query
   FROM pg_attribute a WHERE attrelid = TG_RELID AND attnum > 0 AND NOT attisdropped AND @attgenerated(a) = '';
