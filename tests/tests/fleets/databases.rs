@@ -197,7 +197,7 @@ async fn copy_survives_crashes_and_yields_to_a_switchover() -> Result<()> {
     }
     new.execute("modern", "CREATE TABLE t (id uuid DEFAULT uuidv7())").await?;
     for (name, reason) in
-        [("behind", "another database with this name"), ("modern", "uuidv7"), ("guest", "as superuser")]
+        [("behind", "another database with this name"), ("modern", "uuidv7"), ("guest", "apply worker")]
     {
         let description = settled(s, name, Failed).await?;
         ensure!(description.contains(reason), "{description}");
