@@ -2,7 +2,7 @@ CARGO ?= cargo
 export CARGO
 
 # The profiles of .config/nextest.toml. Each has a target test-NAME.
-GROUPS := quick ci agent upgrades clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed snapshots same-hosts versions releases packages harness
+GROUPS := quick ci agent upgrades application clients neighbors throughput faults crashes switchovers partitions patroni failovers seeds copy managed snapshots same-hosts versions releases packages harness
 
 help:
 	@echo 'make setup             install what most tests need (Debian 12, as root or with sudo)'
@@ -168,6 +168,7 @@ $(filter-out test-quick,$(GROUPS:%=test-%)): setup
 test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
 test-ci: setup-browser lint-aws
+test-application: setup-oldest-major
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager

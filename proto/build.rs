@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "throughput",
         "traffic",
         "deletions",
+        "workload",
         "step",
         "agent",
         "databases",
@@ -32,6 +33,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .field_attribute("Diagnostic.accept", "#[serde(skip_serializing_if = \"Vec::is_empty\")]")
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
+        // Only `check` has a trial, and it stores nothing.
+        .field_attribute("Rehearse.trial", "#[serde(skip)]")
+        .field_attribute("RehearsedOutput.trial", "#[serde(skip)]")
+        .boxed("Rehearse.trial")
+        .boxed("RehearsedOutput.trial")
+        .field_attribute("Concern.kind", "#[serde(with = \"crate::concern\")]")
+        .btree_map(".pgleap.workload.v1")
         .boxed(".pgleap.node.v1.Node.remote")
         .field_attribute("Conninfo.pinned", "#[serde(skip_serializing_if = \"Option::is_none\")]")
         .boxed("Conninfo.pinned")

@@ -14,3 +14,4 @@ pub mod run;
 pub mod server;
 pub mod step;
 pub mod switchover;
+pub mod workload;

@@ -46,6 +46,7 @@ mod retry;
 mod screen;
 mod serve;
 mod start;
+mod statement_file;
 mod statements;
 mod status;
 mod summary;
@@ -155,7 +156,7 @@ Exit codes:
   7  the operation is idle and needs attention (`watch --until-idle`),
      writes have moved but clients cannot connect (`switchover`, `reverse`),
      the subscriber lacks schema changes (`diff`), rows differ (`validate`,
-     `resync`), or a query plan is more expensive (`statements`, `rehearse`)
+     `resync`), or a statement fails or is slower (`statements`, `rehearse`)
 
 Environment:
   PGLEAP_COORDINATOR       comma-separated coordinators; default port 7430
@@ -229,7 +230,7 @@ enum Command {
     Plan(plan::Plan),
     /// Run an upgrade up to a dry run of the switchover, then undo it
     ///
-    /// Reports the duration of each phase and compares the query plans of the most expensive statements. No
+    /// Reports the duration of each phase and tries the application's statements and functions. No
     /// clients are moved.
     Rehearse(rehearse::Rehearse),
     /// Start the upgrade of one or more clusters
@@ -301,9 +302,11 @@ enum Command {
     /// Reports missing changes, maintenance, and changes that can prevent rollback. Operators only; recorded in
     /// the audit log.
     Diff(diff::Diff),
-    /// Compare the query plans of the most expensive statements on both major versions
+    /// Try the application's statements and functions on the other major version
     ///
-    /// Changes nothing. Operators only; recorded in the audit log.
+    /// Prepares every statement of `pg_stat_statements` and validates every function, compares the plans of the most
+    /// expensive ones, and compares what clients' statements cost on both clusters. Only --sample and --sql execute
+    /// anything. Operators only; recorded in the audit log.
     Statements(statements::Statements),
     /// Copy tables from the publisher to the subscriber again
     ///

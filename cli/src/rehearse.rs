@@ -166,7 +166,8 @@ impl Report {
     /// The exit code is that of the subcommands that a rehearsal combines.
     fn outcome(&self) -> Outcome {
         let aborted = self.switchover.as_ref().is_some_and(|reply| !reply.reason.is_empty());
-        let regressed = self.statements.as_ref().is_some_and(statements::has_regression);
+        let regressed = self.statements.as_ref().is_some_and(statements::has_findings)
+            || !self.statements_refused.is_empty();
         let failed = self.command.as_ref().is_some_and(|result| result.code != Some(0));
         match (aborted || !self.switchover_refused.is_empty(), regressed || failed) {
             (true, _) => Err(Failure::Aborted),

@@ -1,18 +1,18 @@
-//! `pgleap statements`: the query plans of the most expensive statements on both major versions.
+//! `pgleap statements`: whether the application works on the other major version, and as well.
 
 use std::path::PathBuf;
 
-use clap::Args;
-use pgleap_common::pg_version::PgVersion;
+use clap::{ArgGroup, Args};
 use pgleap_common::units::count;
-use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest, StatementComparison};
+use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest};
 use pgleap_system::text_file;
+use pgleap_workload::report;
 
 use super::output::{Out, Tone};
-use super::{Connection, Failure, Outcome, format};
+use super::{Connection, Failure, Outcome, format, statement_file};
 
-/// Statements are truncated to this many characters, except in JSON.
-const MAX_STATEMENT_CHARS: usize = 200;
+/// The statements that were not evaluated are named up to this number, except in JSON.
+const MAX_UNEVALUATED: usize = 3;
 
 #[derive(Debug, Args)]
 pub struct Statements {
@@ -20,41 +20,66 @@ pub struct Statements {
     name: String,
     #[command(flatten)]
     options: Options,
+    /// First discard the statements and figures that pgleap has collected. Those in `pg_stat_statements` come back
+    #[arg(long)]
+    forget: bool,
 }
 
 /// The options that `rehearse` shares.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("file").multiple(true))]
 pub(super) struct Options {
-    /// Number of statements to compare, by total time in `pg_stat_statements` [default: 50]
+    /// Number of statements whose plans are compared, by total time in `pg_stat_statements` [default: 50]
     #[arg(long, value_name = "N")]
     top: Option<u32>,
+    /// Also sample reads with their values, and run them on a standby of each cluster, for about this long
+    #[arg(long, value_name = "DURATION", value_parser = super::values::sample)]
+    sample: Option<u32>,
+    /// Also try the statements of this SQL file or server log, until the operation ends. They are not executed
+    #[arg(long, value_name = "FILE", group = "file")]
+    from: Option<PathBuf>,
     /// First run this SQL file on the subscriber in a read-only transaction, and also compare its run times
-    #[arg(long, value_name = "FILE", requires = "database")]
+    #[arg(long, value_name = "FILE", requires = "database", group = "file")]
     sql: Option<PathBuf>,
-    /// Database for --sql
+    /// Database for --sql, and for --from if the file names none
     #[arg(long, value_name = "NAME")]
     database: Option<String>,
-    /// Role for --sql [default: the superuser]
-    #[arg(long, value_name = "NAME", requires = "sql")]
+    /// Role for them [default: the superuser]
+    #[arg(long, value_name = "NAME", requires = "file")]
     role: Option<String>,
 }
 
 impl Options {
-    /// Reads the SQL file, so that a wrong name is reported before anything starts.
+    /// Reads the files, so that a wrong name is reported before anything starts.
     pub(super) fn request(self, name: &str) -> Result<CompareStatementsRequest, Failure> {
+        let database = self.database.unwrap_or_default();
+        let role = self.role.unwrap_or_default();
         Ok(CompareStatementsRequest {
             name: name.to_owned(),
             top: self.top.unwrap_or_default(),
             sql: self.sql.as_deref().map(text_file::read).transpose()?.unwrap_or_default(),
-            database: self.database.unwrap_or_default(),
-            role: self.role.unwrap_or_default(),
+            given: self
+                .from
+                .map(|path| statement_file::read(&path, &database, &role))
+                .transpose()?
+                .unwrap_or_default(),
+            sample_seconds: self.sample.unwrap_or_default(),
+            forget: false,
+            database,
+            role,
         })
     }
 }
 
 impl Statements {
     pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
-        let request = self.options.request(&self.name)?;
+        let request = CompareStatementsRequest { forget: self.forget, ..self.options.request(&self.name)? };
+        if request.sample_seconds > 0 {
+            out.notice(&format!(
+                "sampling and running reads for up to {}",
+                format::seconds(request.sample_seconds.into())
+            ));
+        }
         let reply = connection.open().await?.compare_statements(request).await?.into_inner();
         if out.json {
             out.value(&reply)?;
@@ -63,119 +88,129 @@ impl Statements {
                 out.line(&line)?;
             }
         }
-        if has_regression(&reply) { Err(Failure::NeedsAttention) } else { Ok(()) }
+        if has_findings(&reply) { Err(Failure::NeedsAttention) } else { Ok(()) }
     }
 }
 
-/// Whether any statement has a more expensive plan on the new major version.
-pub(super) fn has_regression(reply: &CompareStatementsReply) -> bool {
-    reply.statements.iter().any(|statement| statement.dearer)
+/// Whether anything fails, differs or is slower.
+pub(super) fn has_findings(reply: &CompareStatementsReply) -> bool {
+    reply.review.iter().flat_map(|review| &review.findings).any(|finding| !finding.is_tools)
 }
 
-/// The text output: more expensive plans first, then other changed plans.
+/// The text output: the coverage, the findings, other changed plans, and what was left out.
 pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
-    let CompareStatementsReply { old_major, new_major, statements, sql_seconds } = reply;
-    let old_major = PgVersion(*old_major);
-    let mut lines = Vec::new();
-    if *sql_seconds > 0.0 {
-        lines.push(format!("the SQL file ran for {}", format::seconds(*sql_seconds)));
+    let Some(review) = &reply.review else { return Vec::new() };
+    let mut lines = vec![out.paint(Tone::Strong, &report::summary(review))];
+    if reply.sql_seconds > 0.0 {
+        lines.push(format!("the SQL file ran for {}", format::seconds(reply.sql_seconds)));
     }
-    let (regressed, others): (Vec<_>, Vec<_>) = statements.iter().partition(|statement| statement.dearer);
-    let others: Vec<_> = others.into_iter().filter(|statement| statement.changed).collect();
-    let failed: Vec<_> = statements.iter().filter(|statement| !statement.problem.is_empty()).collect();
-    lines.push(format!(
-        "{} compared on PostgreSQL {old_major} and {new_major}: {} with a more expensive plan, {} with a \
-         different plan",
-        count(statements.len() - failed.len(), "statement", "statements"),
-        regressed.len(),
-        others.len()
-    ));
-    for (tone, title, group) in
-        [(Tone::Warn, "more expensive", regressed), (Tone::Dim, "different plan", others)]
-    {
-        for statement in group {
-            lines.extend([
-                String::new(),
-                out.paint(tone, &format!("{title}: {}", costs(statement))),
-                shortened(statement),
-            ]);
-            lines.extend(statement.plan_before.iter().map(|line| out.paint(Tone::Bad, &format!("- {line}"))));
-            lines.extend(statement.plan_after.iter().map(|line| out.paint(Tone::Good, &format!("+ {line}"))));
-        }
-    }
-    if !failed.is_empty() {
-        let text = format!(
-            "{} could not be planned without parameter values; use --json for details",
-            count(failed.len(), "more statement", "more statements")
+    for finding in &review.findings {
+        let tone = match () {
+            () if finding.is_tools => Tone::Dim,
+            () if report::blocks(finding) => Tone::Bad,
+            () => Tone::Warn,
+        };
+        lines.extend([String::new(), out.paint(tone, &report::title(finding))]);
+        let text = Some(&finding.text).filter(|text| !text.is_empty()).map(|text| report::shortened(text));
+        let accept = report::blocks(finding)
+            .then(|| format!("to accept it: --accept {}{}", report::ACCEPT_PREFIX, finding.id));
+        lines.extend(
+            text.into_iter()
+                .chain(report::details(review, finding))
+                .chain(accept)
+                .map(|line| format!("  {line}")),
         );
-        lines.extend([String::new(), out.paint(Tone::Dim, &text)]);
     }
+    let is_reported = |text: &str| review.findings.iter().any(|finding| finding.text == text);
+    let others = reply.statements.iter().filter(|one| !is_reported(&one.text));
+    for one in others.clone().filter(|one| one.changed) {
+        let title = format!(
+            "different plan: estimated cost {:.0} -> {:.0}, {}",
+            one.cost_before,
+            one.cost_after,
+            count(one.calls.round() as u64, "call", "calls")
+        );
+        lines.extend([
+            String::new(),
+            out.paint(Tone::Dim, &title),
+            format!("  {}: {}", one.database, report::shortened(&one.text)),
+        ]);
+        lines.extend(one.plan_before.iter().map(|line| out.paint(Tone::Bad, &format!("- {line}"))));
+        lines.extend(one.plan_after.iter().map(|line| out.paint(Tone::Good, &format!("+ {line}"))));
+    }
+    let coverage = review.coverage.unwrap_or_default();
+    let mut notes = review.gaps.clone();
+    if coverage.evaluated < coverage.statements {
+        let number = count(coverage.statements - coverage.evaluated, "statement", "statements");
+        notes.push(format!(
+            "not evaluated: {number} that cannot be prepared outside the client's session; --json lists more"
+        ));
+        let first = others.filter(|one| !one.problem.is_empty()).take(MAX_UNEVALUATED);
+        notes.extend(first.map(|one| format!("  {}: {}", one.problem, report::shortened(&one.text))));
+    }
+    lines.extend((!notes.is_empty()).then(String::new));
+    lines.extend(notes.iter().map(|note| out.paint(Tone::Dim, note)));
     lines
-}
-
-fn costs(statement: &StatementComparison) -> String {
-    let mut text = format!(
-        "estimated cost {:.0} -> {:.0}, {}",
-        statement.cost_before,
-        statement.cost_after,
-        count(statement.calls.round() as u64, "call", "calls")
-    );
-    for (ms, word) in [(statement.mean_ms_before, "before"), (statement.mean_ms_after, "after")] {
-        if ms > 0.0 {
-            text.push_str(&format!(", {ms:.1} ms {word}"));
-        }
-    }
-    text
-}
-
-fn shortened(statement: &StatementComparison) -> String {
-    let words: Vec<&str> = statement.text.split_whitespace().collect();
-    let text = words.join(" ");
-    let cut: String = text.chars().take(MAX_STATEMENT_CHARS).collect();
-    let more = if cut.len() < text.len() { " …" } else { "" };
-    format!("  {}: {cut}{more}", statement.database)
 }
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::fleet::StatementComparison;
+    use pgleap_proto::workload::{Concern, Coverage, Review};
+
     use super::*;
 
     #[test]
-    fn more_expensive_plan_comes_first() {
-        let statement = |text: &str, dearer: bool, changed: bool| StatementComparison {
-            database: "app".into(),
-            text: text.into(),
-            calls: 7.0,
-            mean_ms_before: 1.25,
-            changed,
-            dearer,
-            cost_before: 8.4,
-            cost_after: 4000.0,
-            plan_before: vec!["Index Scan using t_pkey on t".into()],
-            plan_after: vec!["Seq Scan on t".into()],
+    fn coverage_comes_first_and_then_the_failures() {
+        let failure = Concern {
+            id: "0123456789".into(),
+            database: "shop".into(),
+            role: "app".into(),
+            subject: "statement".into(),
+            text: "SELECT adsrc FROM pg_attrdef".into(),
+            message: "fails on 18: no column".into(),
+            before: vec!["works".into()],
+            after: vec!["ERROR: no column".into()],
+            share: 0.25,
+            ..Concern::default()
+        };
+        let coverage = Coverage {
+            statements: 3,
+            evaluated: 2,
+            time_share: Some(0.999),
+            functions: 1,
+            ..Coverage::default()
+        };
+        let review = Review {
+            from_major: 11,
+            to_major: 18,
+            coverage: Some(coverage),
+            findings: vec![failure],
+            ..Review::default()
+        };
+        let temporary = StatementComparison {
+            text: "TABLE t".into(),
+            problem: "no table".into(),
             ..StatementComparison::default()
         };
-        let refused =
-            StatementComparison { problem: "no type for $1".into(), ..statement("SELECT $1", false, false) };
         let reply = CompareStatementsReply {
-            old_major: 15,
-            new_major: 18,
-            statements: vec![
-                statement("SELECT  a\nFROM t", true, true),
-                statement("SELECT 1", false, false),
-                refused,
-            ],
-            sql_seconds: 0.0,
+            review: Some(review),
+            statements: vec![temporary],
+            ..CompareStatementsReply::default()
         };
         let expected = "\
-2 statements compared on PostgreSQL 15 and 18: 1 with a more expensive plan, 0 with a different plan
+2 of 3 statements (99% of the execution time) and 1 function of PostgreSQL 11 tried on 18: 1 finding
 
-more expensive: estimated cost 8 -> 4000, 7 calls, 1.2 ms before
-  app: SELECT a FROM t
-- Index Scan using t_pkey on t
-+ Seq Scan on t
+statement 0123456789 of role \"app\" in database \"shop\" fails on 18: no column
+  SELECT adsrc FROM pg_attrdef
+  on 11:  works
+  on 18:  ERROR: no column
+  25% of the execution time
+  to accept it: --accept statements:0123456789
 
-1 more statement could not be planned without parameter values; use --json for details";
+not evaluated: 1 statement that cannot be prepared outside the client's session; --json lists more
+  no table: TABLE t";
         assert_eq!(render(&reply, &Out::captured(false)).join("\n"), expected);
+        assert!(has_findings(&reply));
     }
 }

@@ -186,6 +186,7 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     if let Some(traffic) = &operation.traffic {
         traffic::render(out, traffic, lines);
     }
+    render_application(out, operation, lines);
     for one in operation.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {
         let text = format!("{:?}: {}", one.name, one.description);
         lines.push(format!("  {} {}", label(out, "database"), out.paint(Tone::Warn, &text)));
@@ -206,6 +207,23 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     render_restrictions(out, operation, lines);
     if !operation.next.is_empty() {
         lines.push(format!("  {} {}", label(out, "next"), out.paint(Tone::Strong, &operation.next)));
+    }
+}
+
+fn render_application(out: &Out, operation: &OperationStatus, lines: &mut Vec<String>) {
+    let Some(application) = &operation.application else { return };
+    if let Some(review) = &application.review {
+        let age = format::seconds(application.age_seconds);
+        lines.push(format!(
+            "  {} {}, {age} ago",
+            label(out, "app"),
+            pgleap_workload::report::summary(review)
+        ));
+        lines.extend(review.gaps.iter().map(|gap| format!("           {}", out.paint(Tone::Dim, gap))));
+    }
+    if !application.error.is_empty() {
+        let text = format!("the latest review failed: {}", application.error);
+        lines.push(format!("  {} {}", label(out, "app"), out.paint(Tone::Warn, &text)));
     }
 }
 

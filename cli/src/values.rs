@@ -52,6 +52,14 @@ pub(super) fn prewarm(text: &str) -> Result<u32, String> {
     }
 }
 
+/// The budget for sampled reads, in seconds.
+pub(super) fn sample(text: &str) -> Result<u32, String> {
+    match pgleap_common::units::parse_duration(text).map(|limit| limit.as_secs_f64().ceil() as u32) {
+        Ok(seconds @ 5..=pgleap_proto::bounds::MAX_SAMPLE_SECONDS) => Ok(seconds),
+        _ => Err("expected a duration from 5s to 5min".to_owned()),
+    }
+}
+
 /// The major version of either cluster.
 pub(super) fn major(text: &str) -> Result<u32, std::num::ParseIntError> {
     let oldest = PgVersion::OLDEST_SOURCE;

@@ -16,6 +16,7 @@ pub mod provider;
 pub mod quote;
 pub mod service;
 pub mod slot;
+pub mod sql_text;
 pub mod statements;
 pub mod stream;
 pub mod synchronous;

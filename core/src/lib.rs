@@ -19,7 +19,6 @@ pub mod observations;
 pub mod patroni;
 pub mod plan;
 pub mod state;
-pub mod statements;
 pub mod wal_health;
 
 #[cfg(any(test, feature = "testing"))]

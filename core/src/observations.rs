@@ -14,14 +14,16 @@ use crate::check::View;
 use crate::configuration;
 use crate::state::audit::{Audit, Entry, Note, TEXT_BYTES, shortened};
 
-/// The verb of the minor versions. Every observation starts with them.
+/// The verb of the minor versions. Every observation of the servers starts with them.
 pub const VERSIONS: &str = "versions";
 /// The verb of the findings of the check.
 pub const FINDINGS: &str = "findings";
 /// The verb of the settings that differ.
 pub const SETTINGS: &str = "settings";
+/// The verb of a review of the application.
+pub const APPLICATION: &str = "application";
 /// All of these verbs.
-pub const VERBS: [&str; 3] = [VERSIONS, FINDINGS, SETTINGS];
+pub const VERBS: [&str; 4] = [VERSIONS, FINDINGS, SETTINGS, APPLICATION];
 /// The verb of a problem that needed attention without stopping the operation, and therefore has no event.
 pub const PROBLEM: &str = "problem";
 /// The verb of its end. The detail is its code.
@@ -54,6 +56,11 @@ pub fn before_switchover(old: &ServerFacts, new: &ServerFacts) -> Option<Observa
     let lines = configuration::changed_settings(settings(old)?, settings(new)?);
     let [old, new] = [old, new].map(|server| releases([server.version_num]));
     Some(packed(format!("{old} to {new} at the check for a switchover"), SETTINGS, &lines))
+}
+
+/// The summary of a review, and the lines of its findings.
+pub fn of_application(summary: String, lines: Vec<String>) -> Observation {
+    std::iter::once(summary).chain(lines).map(|detail| (APPLICATION, detail)).collect()
 }
 
 /// The detail of an entry for the first of these problems that needs attention, and is not recorded since it last ended.

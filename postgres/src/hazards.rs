@@ -308,16 +308,32 @@ const UNVALIDATED_DOMAINS: &str = "\
 SELECT format('constraint %I of domain %s', conname, contypid::regtype) FROM pg_catalog.pg_constraint
 WHERE contypid <> 0 AND NOT convalidated AND pg_catalog.pg_get_constraintdef(oid) !~ 'pgleap: replica' ORDER BY 1";
 
-/// Functions that run while a row is written, and whose text names a user's object without its schema.
-/// Subscriptions apply changes with an empty search_path, and maintenance commands run with one. Any word in
+/// The functions of `users(function, relation, what)` whose text names a user's object without its schema. Any word in
 /// the text that equals such a name counts, too.
-pub const UNQUALIFIED_FUNCTIONS: &str = r#"
+macro_rules! unqualified {
+    ($users:expr) => {
+        concat!(r#"
 WITH names AS (
   SELECT relname AS name FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S')
   UNION SELECT proname FROM pg_catalog.pg_proc WHERE oid >= 16384
   UNION SELECT typname FROM pg_catalog.pg_type
   WHERE oid >= 16384 AND typtype IN ('b', 'd', 'e', 'r') AND typcategory <> 'A'),
-users AS (
+users AS ("#, $users, r#")
+SELECT format('%I.%I names %I, in %s of %I.%I', fn.nspname, p.proname, m.name, u.what, n.nspname, c.relname)
+FROM users u JOIN pg_catalog.pg_proc p ON p.oid = u.function JOIN pg_catalog.pg_namespace fn ON fn.oid = p.pronamespace
+JOIN pg_catalog.pg_language l ON l.oid = p.prolang AND l.lanname IN ('sql', 'plpgsql')
+JOIN pg_catalog.pg_class c ON c.oid = u.relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+CROSS JOIN LATERAL (SELECT min(names.name) AS name FROM names
+  WHERE names.name <> p.proname AND ' ' || lower(p.prosrc) || ' '
+    ~ ('[^.\w"$]"?' || regexp_replace(lower(names.name), '(\W)', '\\\1', 'g') || '"?[^\w.$]')) m
+WHERE m.name IS NOT NULL
+  AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%' AND s NOT LIKE '%, pg_pgleap')"#)
+    };
+}
+
+/// Those that run while a row is written. Subscriptions apply changes with an empty search_path, and maintenance commands
+/// run with one.
+pub const UNQUALIFIED_FUNCTIONS: &str = concat!(unqualified!("
   SELECT d.refobjid AS function, c.conrelid AS relation, format('constraint %I', c.conname) AS what
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_constraint c ON c.oid = d.objid AND c.contype = 'c' AND c.conrelid <> 0
   WHERE d.classid = 'pg_catalog.pg_constraint'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass
@@ -328,17 +344,34 @@ users AS (
   UNION SELECT d.refobjid, a.attrelid, format('generated column %I', a.attname)
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
   JOIN pg_catalog.pg_attribute a ON a.attrelid = f.adrelid AND a.attnum = f.adnum AND @attgenerated(a) <> ''
-  WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass)
-SELECT format('%I.%I names %I, in %s of %I.%I', fn.nspname, p.proname, m.name, u.what, n.nspname, c.relname)
-FROM users u JOIN pg_catalog.pg_proc p ON p.oid = u.function JOIN pg_catalog.pg_namespace fn ON fn.oid = p.pronamespace
-JOIN pg_catalog.pg_language l ON l.oid = p.prolang AND l.lanname IN ('sql', 'plpgsql')
-JOIN pg_catalog.pg_class c ON c.oid = u.relation JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-CROSS JOIN LATERAL (SELECT min(names.name) AS name FROM names
-  WHERE names.name <> p.proname AND ' ' || lower(p.prosrc) || ' '
-    ~ ('[^.\w"$]"?' || regexp_replace(lower(names.name), '(\W)', '\\\1', 'g') || '"?[^\w.$]')) m
-WHERE m.name IS NOT NULL
-  AND NOT EXISTS (SELECT FROM unnest(p.proconfig) s WHERE s LIKE 'search_path=%' AND s NOT LIKE '%, pg_pgleap')
-ORDER BY 1"#;
+  WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass"), " ORDER BY 1");
+
+/// See the file.
+pub const REFRESHED_VIEWS: &str = include_str!("refreshed_views.sql");
+
+/// What a refresh without a search_path would break.
+pub(crate) const UNREFRESHABLE_VIEWS: &str = concat!(
+    "SELECT * FROM (",
+    unqualified!(concat!(
+        "SELECT unnest(functions) AS function, view AS relation, 'the refresh'::text AS what FROM (",
+        include_str!("refreshed_views.sql"),
+        ") AS views"
+    )),
+    ") AS unqualified UNION SELECT view::regclass || ' stores names of objects, which get their schema' FROM (",
+    include_str!("refreshed_views.sql"),
+    ") AS views WHERE prints_names ORDER BY 1"
+);
+
+/// For each role that may manage others only by `CREATEROLE`, the statement that keeps this from version 16 on.
+pub(crate) const ROLE_ADMINISTRATORS: &str = "\
+SELECT format('GRANT %s TO %I WITH ADMIN TRUE, INHERIT FALSE, SET FALSE',
+  string_agg(quote_ident(r.rolname), ', ' ORDER BY r.rolname), a.rolname)
+FROM pg_catalog.pg_roles a, pg_catalog.pg_roles r
+WHERE a.rolcreaterole AND NOT a.rolsuper AND r.oid >= 16384 AND r.rolname !~ '^pgleap_'
+  AND NOT (r.rolsuper OR r.rolreplication OR r.rolcreaterole)
+  AND NOT pg_has_role(r.oid, a.oid, 'MEMBER') AND NOT pg_has_role(a.oid, r.oid, 'MEMBER WITH ADMIN OPTION')
+  AND current_database() = (SELECT min(datname) FROM pg_database WHERE datallowconn)
+GROUP BY a.rolname ORDER BY a.rolname";
 
 /// Triggers that fire while a subscription applies changes, since that runs with session_replication_role =
 /// replica.

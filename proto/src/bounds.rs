@@ -47,6 +47,8 @@ pub const MAX_REFUSAL_BYTES: usize = 24 * 1024;
 pub const MAX_ANSWER_HEADER_BYTES: u32 = 128 * 1024;
 /// How long an operator's request may take until its response starts. A check of many hosts takes a minute.
 pub const OPERATOR_REQUEST: Duration = Duration::from_secs(600);
+/// The budget for sampled reads, in seconds. It has to fit into [`OPERATOR_REQUEST`].
+pub const MAX_SAMPLE_SECONDS: u32 = 300;
 /// How much longer a request may take that prewarms a cluster, in seconds.
 pub const MAX_PREWARM_SECONDS: u32 = 6 * 3600;
 

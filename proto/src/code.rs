@@ -102,6 +102,7 @@ codes! {
     CheckRemoteTarget = 1037,
     CheckRemoteLimits = 1038,
     CheckSnapshot = 1039,
+    CheckApplication = 1040,
     // Planning and the fleet file
     CheckInterrupted = 1101,
     NoPlan = 1102,
@@ -327,6 +328,8 @@ codes! {
     HandoverDelayed = 4021,
     ConfigurationsDiffer = 4022,
     ClientPathBroken = 4023,
+    ApplicationFails = 4024,
+    ApplicationRegressed = 4025,
     // Switchover attempts that are repeated
     PauseTimeout = 4101,
     LongTransactions = 4102,

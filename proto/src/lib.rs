@@ -4,6 +4,7 @@
 pub mod bounds;
 pub mod caller;
 mod code;
+mod concern;
 mod condition;
 mod diagnostic;
 pub mod fencing_token;
@@ -61,6 +62,11 @@ mod generated {
                 tonic::include_proto!("pgleap.traffic.v1");
             }
         }
+        pub mod workload {
+            pub mod v1 {
+                tonic::include_proto!("pgleap.workload.v1");
+            }
+        }
         pub mod raft {
             pub mod v1 {
                 tonic::include_proto!("pgleap.raft.v1");
@@ -76,6 +82,7 @@ pub use generated::pgleap::raft::v1 as raft;
 pub use generated::pgleap::snapshot::v1 as snapshot;
 pub use generated::pgleap::step::v1 as step;
 pub use generated::pgleap::traffic::v1 as traffic;
+pub use generated::pgleap::workload::v1 as workload;
 
 /// The address of an [`agent::Arrival`] or an [`agent::Route`] over a unix socket.
 pub const SOCKET: &str = "socket";

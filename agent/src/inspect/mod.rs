@@ -13,7 +13,6 @@ mod patroni;
 mod reach;
 mod remote;
 mod snapshot;
-pub mod statements;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -12,28 +12,33 @@ use pgleap_proto::agent::compare_request::What;
 use pgleap_proto::agent::{
     CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest, ForgetReply,
     ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply, LagRequest, OfferReply,
-    OfferRequest, PoolerStatsReply, PoolerStatsRequest, StatementsReply, StatementsRequest, StepEvent,
-    StepRequest, WaitingReply,
+    OfferRequest, PoolerStatsReply, PoolerStatsRequest, StepEvent, StepRequest, WaitingReply,
 };
 use pgleap_proto::step::Rehearse;
 use pgleap_proto::traffic::Pooler;
+use pgleap_proto::workload::{
+    CollectRequest, ReadsReply, ReadsRequest, RunSqlReply, RunSqlRequest, TrialRequest, TrialResult, Workload,
+};
 use pgleap_system::error::required;
 use pgleap_system::jobs;
 use tonic::{Request, Response, Status};
 
 use super::callers::Callers;
-use super::{Host, ReplyStream, comparison, events, facts, journal_failure, task_failure};
-use crate::inspect::statements;
+use super::{Host, ReplyStream, comparison, events, facts, journal_failure, task_failure, workload};
 use crate::replication::definitions;
 use crate::replication::validate;
 use crate::run::{RunError, Runner};
 use crate::step::convert::halt_standby;
+use crate::workload::collect::{Collected, Collector};
+use crate::workload::samples::Sampled;
+use crate::workload::{run_sql, trial};
 
 pub(super) struct AgentService {
     pub(super) host: Arc<Host>,
     pub(super) runner: Arc<Runner>,
     pub(super) callers: Callers,
     pub(super) definitions: Arc<definitions::Recent>,
+    pub(super) collector: Collector,
     pub(super) tls: TlsIdentity,
     pub(super) tasks: pgleap_host::task::Scope,
 }
@@ -44,6 +49,7 @@ impl Agent for AgentService {
     type RehearseStream = ReplyStream<StepEvent>;
     type DefinitionsStream = ReplyStream<DefinitionsReply>;
     type CompareStream = ReplyStream<StepEvent>;
+    type CollectStream = ReplyStream<Workload>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         self.callers.reads(&request, "connect to an agent")?;
@@ -142,6 +148,8 @@ impl Agent for AgentService {
                     pgleap_host::state::records::forget::<crate::step::upgrade::refresh_collations::Record>(
                         state_dir, operation,
                     ),
+                    pgleap_host::state::records::forget::<Collected>(state_dir, operation),
+                    pgleap_host::state::records::forget::<Sampled>(state_dir, operation),
                     crate::replication::globals::forget(state_dir, operation),
                     crate::switchover::forget(state_dir, operation),
                     crate::certificates::forget(state_dir, operation),
@@ -172,14 +180,33 @@ impl Agent for AgentService {
         shown.map(Response::new).map_err(|error| error.into_status(tonic::Code::Internal))
     }
 
-    async fn statements(
+    async fn collect(
         &self,
-        request: Request<StatementsRequest>,
-    ) -> Result<Response<StatementsReply>, Status> {
-        let who = self.callers.reads(&request, "plan statements")?;
-        let request = request.into_inner();
-        tracing::info!(%who, with_sql = !request.sql.is_empty(), "query plans requested");
-        let reply = statements::read(&request).await;
+        request: Request<CollectRequest>,
+    ) -> Result<Response<Self::CollectStream>, Status> {
+        self.callers.reads(&request, "collect statements")?;
+        let parts = Box::pin(self.collector.collect(&self.host.config.state_dir, request.into_inner())).await;
+        let parts = parts.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
+        Ok(Response::new(Box::pin(tokio_stream::iter(parts.into_iter().map(Ok)))))
+    }
+
+    async fn try_workload(&self, request: Request<TrialRequest>) -> Result<Response<TrialResult>, Status> {
+        self.callers.reads(&request, "try statements")?;
+        let TrialRequest { node, trial } = request.get_ref();
+        let result = async { Box::pin(trial::run(required(node, "node")?, required(trial, "trial")?)).await };
+        result.await.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
+    }
+
+    async fn run_sql(&self, request: Request<RunSqlRequest>) -> Result<Response<RunSqlReply>, Status> {
+        let who = self.callers.reads(&request, "run SQL")?;
+        tracing::info!(%who, "SQL of an operator requested");
+        let reply = run_sql::run(request.get_ref()).await.map(|seconds| RunSqlReply { seconds });
+        reply.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
+    }
+
+    async fn reads(&self, request: Request<ReadsRequest>) -> Result<Response<ReadsReply>, Status> {
+        self.callers.acts(&request, "compare reads").await?;
+        let reply = Box::pin(workload::reads(&self.host, &self.tls, request.into_inner())).await;
         reply.map(Response::new).map_err(|error| error.into_status(tonic::Code::FailedPrecondition))
     }
 

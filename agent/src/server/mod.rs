@@ -26,6 +26,7 @@ mod startup;
 mod tasks;
 mod throughput;
 mod traffic;
+mod workload;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -48,6 +49,7 @@ use pgleap_proto::traffic::copy_source_server::CopySourceServer;
 use pgleap_proto::traffic::handover_source_server::HandoverSourceServer;
 use pgleap_proto::traffic::throughput_server::ThroughputServer;
 use pgleap_proto::traffic::traffic_server::TrafficServer;
+use pgleap_proto::workload::sample_source_server::SampleSourceServer;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::Diagnostic;
 use pgleap_system::peer_client::{CONNECTION_WINDOW, STREAM_WINDOW};
@@ -161,6 +163,7 @@ impl Server {
             runner: runner.clone(),
             callers,
             definitions: Arc::default(),
+            collector: Default::default(),
             tls: identity.clone(),
         };
         let agent = AgentServer::new(service)
@@ -169,6 +172,7 @@ impl Server {
         let handover = HandoverSourceServer::new(handover::HandoverService { host: host.clone() })
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let copy = CopySourceServer::new(copy::CopyService { host: host.clone() });
+        let samples = SampleSourceServer::new(workload::SampleService { host: host.clone() });
         let peer = PeerServer::new(peer::PeerService { host })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -183,6 +187,7 @@ impl Server {
             .add_service(traffic)
             .add_service(handover)
             .add_service(copy)
+            .add_service(samples)
             .add_service(databases)
             .add_service(throughput)
             .add_service(tasks)

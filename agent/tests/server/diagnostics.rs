@@ -1,8 +1,9 @@
 //! Errors of a real PostgreSQL server, as the agent's callers receive them.
 
 use pgleap_postgres::sql;
-use pgleap_proto::agent::{Failed, InspectRequest, NodeQuery, StatementsRequest};
+use pgleap_proto::agent::{Failed, InspectRequest, NodeQuery};
 use pgleap_proto::node::Node;
+use pgleap_proto::workload::RunSqlRequest;
 use pgleap_system::error::WithContext;
 
 use super::postgres::{Cluster, binaries};
@@ -29,14 +30,14 @@ async fn failed_statement_keeps_sqlstate_detail_and_hint_and_masks_row_contents(
     // The masking does not depend on the server's language.
     let raise = "DO $$ BEGIN RAISE check_violation USING MESSAGE = 'Fehler', \
                  DETAIL = 'Zeile enthält (canary, 1).', HINT = 'Hinweis.'; END $$";
-    let request = StatementsRequest {
+    let request = RunSqlRequest {
         node: Some(cluster.node.clone()),
         database: "postgres".into(),
         sql: raise.into(),
-        ..StatementsRequest::default()
+        ..RunSqlRequest::default()
     };
     let agent = Agent::start(Behaviour::Plain).await;
-    let status = agent.client(Role::Coordinator).await.statements(request).await.unwrap_err();
+    let status = agent.client(Role::Coordinator).await.run_sql(request).await.unwrap_err();
     let diagnostic = Diagnostic::from_status(&status).unwrap();
     assert!(diagnostic.message.ends_with(": Fehler"), "{diagnostic}");
     assert_eq!(

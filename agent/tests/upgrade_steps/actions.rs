@@ -50,6 +50,7 @@ pub fn rehearse(world: &World, node: &Node, upstream: &Node) -> Kind {
         copy: None,
         primary: None,
         remote_source: None,
+        trial: None,
     })
 }
 
@@ -64,11 +65,11 @@ pub async fn rehearsed_once(world: &World, new: &New) {
     };
     let (old, seed) = (params(world.old.clone()), params(new.seed.clone()));
     let cx = world.context("rehearse");
-    let fingerprint = step::seed::rehearse::rehearse(&cx, &old, "").await.unwrap();
+    let fingerprint = step::seed::rehearse::rehearse(&cx, &old, "").await.unwrap().fingerprint;
     assert!(!fingerprint.is_empty(), "{:?}", cx.report.last_lines(5));
     let restored_again = async |rehearsed: &str| {
         let cx = world.context("rehearse");
-        let fingerprint = step::seed::rehearse::rehearse(&cx, &seed, rehearsed).await.unwrap();
+        let fingerprint = step::seed::rehearse::rehearse(&cx, &seed, rehearsed).await.unwrap().fingerprint;
         let saved = cx.report.last_lines(50).iter().any(|line| line.contains("skipping the restore"));
         assert_eq!(saved, fingerprint == rehearsed);
         !saved

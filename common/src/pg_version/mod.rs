@@ -182,6 +182,7 @@ features! {
         FailoverSlots: "Standbys can synchronize logical slots.",
         LoginTriggers: "Event triggers on `login`, and the setting `event_triggers`.",
         MaintainPrivilege: "The privilege `MAINTAIN`.",
+        RestrictedRefresh: "`REFRESH MATERIALIZED VIEW` runs with a `search_path` of `pg_catalog` alone.",
         TransactionTimeout: "`transaction_timeout`.",
         WalSummaries: "`summarize_wal`.",
     }
@@ -190,6 +191,7 @@ features! {
         ChecksumsByDefault: "`initdb` enables data checksums by default.",
         DumpedStatistics: "Dumps and upgrades keep planner statistics.",
         IdleSlotTimeout: "`idle_replication_slot_timeout`.",
+        NoUnloggedPartitioning: "A partitioned table cannot be unlogged.",
         OriginLimit: "`max_active_replication_origins`.",
         ProviderTextSearch: "Full-text search uses the database's locale provider.",
         SequenceData: "`pg_get_sequence_data`.",

@@ -10,8 +10,14 @@ use crate::quote::literal;
 
 /// The `PGOPTIONS` with which a superuser fires no login trigger. In replica mode, a standby could refuse the login:
 /// the server finds no trigger to fire, and tries to clear `pg_database.dathasloginevt`.
+///
+/// They also keep pgleap's statements out of `pg_stat_statements`, where they would pass for an application's.
 pub fn quiet_login(major: u32) -> &'static str {
-    if PgVersion(major).has(Feature::LoginTriggers) { "-c event_triggers=off" } else { "" }
+    if PgVersion(major).has(Feature::LoginTriggers) {
+        "-c pg_stat_statements.track=none -c event_triggers=off"
+    } else {
+        "-c pg_stat_statements.track=none"
+    }
 }
 
 /// The users' event triggers with their real `mode` and `comment`. A mode that a user has set since counts as real.

@@ -88,7 +88,7 @@ audited! {
     StatusRequest: |_| "status", |r: &Self| r.name.clone();
     EventsRequest: |_| "events", |r: &Self| r.name.clone();
     EvidenceRequest: |_| "evidence", |r: &Self| r.name.clone();
-    CompareStatementsRequest: |_| "statements", |r: &Self| r.name.clone(), |r: &Self| if r.sql.is_empty() { String::new() } else { "with SQL to run".to_owned() };
+    CompareStatementsRequest: |_| "statements", |r: &Self| r.name.clone(), |r: &Self| Vec::from_iter([(!r.sql.is_empty(), "with SQL to run"), (r.sample_seconds > 0, "--sample"), (r.forget, "--forget")].into_iter().filter_map(|(is_set, text)| is_set.then_some(text))).join(", ");
     DiffRequest: |_| "diff", |r: &Self| r.name.clone();
     ValidateRequest: |_| "validate", |r: &Self| r.name.clone(), |r: &Self| r.tables.join(", ");
     SetDatabaseRequest: |_| "database", |r: &Self| r.name.clone(), |r: &Self| format!("{:?} {}", r.goal(), r.database);

@@ -61,6 +61,7 @@ struct Results {
     schema: Vec<Blocker>,
     rows: Vec<Blocker>,
     disk: Option<Blocker>,
+    application: Option<Blocker>,
 }
 
 impl Api {
@@ -109,6 +110,7 @@ impl Api {
             replication: follower_status::certain_problems(operation, topology, &traffic),
             schema: self.cached_schema_blockers(operation),
             rows: self.cached_row_blockers(operation, topology),
+            application: self.cached_application_blockers(operation),
         })
     }
 
@@ -137,14 +139,15 @@ impl Api {
             let reply = observe(&self.agents, &operation.id, target, OBSERVE_TIMEOUT).await;
             Ok(reply.and_then(|reply| disk_blocker(&reply.wal?)))
         };
-        let (inspection, replication, mut schema, disk) =
-            tokio::try_join!(inspection, replication, schema, disk)?;
+        let application = async { Ok(self.application_blockers(operation, topology, accepted).await) };
+        let (inspection, replication, mut schema, disk, application) =
+            tokio::try_join!(inspection, replication, schema, disk, application)?;
         // Recent DDL may have made the first comparison fail, and has been applied by now.
         if !schema.is_empty() && replication.is_empty() {
             schema = self.schema_blockers(operation, topology, accepted).await;
         }
         // Last, because that DDL may have rewritten tables. A refusal is not delayed for their comparison.
-        let mut results = Results { inspection, replication, schema, rows: Vec::new(), disk };
+        let mut results = Results { inspection, replication, schema, rows: Vec::new(), disk, application };
         let wait = results.blockers(accepted).is_empty();
         results.rows = self.row_blockers(operation, topology, accepted, wait).await;
         Ok(results)
@@ -160,7 +163,7 @@ impl Results {
         let all = (failures.into_iter().map(Problem::blocker))
             .chain(self.inspection.iter().cloned())
             .chain(lag.into_iter().map(Problem::blocker))
-            .chain(self.schema.iter().chain(&self.rows).chain(&self.disk).cloned());
+            .chain(self.schema.iter().chain(&self.rows).chain(&self.disk).chain(&self.application).cloned());
         let is_accepted = |blocker: &Blocker| {
             !blocker.accept.is_empty() && blocker.accept.iter().all(|value| accepted.contains(value))
         };
@@ -245,7 +248,9 @@ fn hint(verb: &str, cluster: &str, blockers: &[Blocker], accepted: &[String]) ->
 pub(super) fn validate_accept(accepted: &[String]) -> Result<(), Diagnostic> {
     let names = acceptable();
     let has_prefix = |name: &str| {
-        [PREFIX, DIRECT_CLIENT_PREFIX, APPLY_PRIVILEGES_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+        [PREFIX, DIRECT_CLIENT_PREFIX, APPLY_PRIVILEGES_PREFIX, pgleap_workload::report::ACCEPT_PREFIX]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
     };
     match accepted.iter().find(|name| !names.contains(&name.as_str()) && !has_prefix(name)) {
         None => Ok(()),
@@ -291,6 +296,7 @@ pub(super) mod tests {
     fn refusal_has_the_code_of_the_first_blocker_and_one_command() {
         let mut results = Results {
             disk: None,
+            application: None,
             inspection: vec![sample(Code::DirectClients, Some("direct-clients"))],
             replication: vec![problem(Kind::Slow, Code::SubscriberLagging)],
             schema: vec![sample(Code::SchemasDiffer, Some("ddl:public.t"))],

@@ -4,15 +4,19 @@
 
 use std::sync::Arc;
 
+use jiff::tz::TimeZone;
 use pgleap_core::codes::tally;
+use pgleap_proto::Diagnostic;
 use pgleap_proto::agent::{Finished, finished, step_event};
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckEvent, CheckRequest, CheckSummary, Finding, check_event};
-use pgleap_proto::step::Rehearse;
+use pgleap_proto::step::{Rehearse, output};
+use pgleap_proto::workload::Review;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::application::{self, BeforeStart, Wish};
 use super::error::{cluster, refused, spec};
 use super::operation_check::{Inputs, evaluate};
 use super::{Api, Events};
@@ -74,6 +78,11 @@ impl Run {
             for finding in evaluate(&operation, &inputs) {
                 self.finding(finding).await?;
             }
+            let is_ready = !quick && operation.status == Lifecycle::Ready;
+            if let Some(topology) = operation.plan.traffic_topology().filter(|_| is_ready) {
+                let reviewed = Box::pin(self.api.review(&operation, &topology, Wish::default())).await;
+                self.application(reviewed.map(|reviewed| reviewed.review)).await?;
+            }
             self.summary.next = format!("pgleap status {}", self.cluster.name);
             return self.send(check_event::Kind::Summary(self.summary.clone())).await;
         }
@@ -88,15 +97,30 @@ impl Run {
     }
 
     async fn rehearse(&mut self, facts: &Facts) -> Option<()> {
-        let Some((host, rehearse)) = rehearsal(&self.cluster, facts) else {
+        let Some((host, mut rehearse)) = rehearsal(&self.cluster, facts) else {
             let message = "the schema restore was not rehearsed because its source is unknown".to_owned();
             let hint = "Fix the errors of the other checks, and run the check again.".to_owned();
             return self.rehearsal_finding(Severity::Note, self.cluster.name.clone(), message, hint).await;
         };
         let subject = format!("host {host}");
+        let begun =
+            Box::pin(BeforeStart::begin(&self.api, &self.cluster, facts)).await.map(|(begun, trial)| {
+                rehearse.trial = Some(Box::new(trial));
+                begun
+            });
         match self.run_rehearsal(&host, rehearse).await? {
-            Ok(Finished { outcome: Some(finished::Outcome::Done(_)) }) => {
-                self.rehearsal_finding(Severity::Ok, subject, String::new(), String::new()).await
+            Ok(Finished { outcome: Some(finished::Outcome::Done(done)) }) => {
+                self.rehearsal_finding(Severity::Ok, subject, String::new(), String::new()).await?;
+                let tried = match done.output.and_then(|output| output.kind) {
+                    Some(output::Kind::Rehearsed(output)) => output.trial,
+                    _ => None,
+                };
+                let review = match (begun, tried) {
+                    (Ok(begun), Some(tried)) => Box::pin(begun.end(&self.api, &tried)).await,
+                    (Ok(_), None) => Err(Diagnostic::unspecified("the agent was running another rehearsal")),
+                    (Err(error), _) => Err(error),
+                };
+                self.application(review).await
             }
             Ok(Finished { outcome: Some(finished::Outcome::Failed(failed)) }) => {
                 let message = [vec![failed.message], failed.evidence].concat().join("\n    ");
@@ -119,6 +143,14 @@ impl Run {
                 self.rehearsal_finding(Severity::Error, subject, message, hint).await
             }
         }
+    }
+
+    async fn application(&mut self, review: Result<Review, Diagnostic>) -> Option<()> {
+        let today = TimeZone::UTC.to_datetime(self.api.raft.now()).date();
+        for finding in application::findings(&self.cluster, &review, today) {
+            self.finding(finding).await?;
+        }
+        Some(())
     }
 
     /// Runs the rehearsal and streams its log. The outer None: the caller has disconnected.

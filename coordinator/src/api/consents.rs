@@ -117,7 +117,7 @@ fn direct_clients_blocker(
 }
 
 /// Asks for these values instead of the one that accepts all, unless they are too many.
-fn by_name(all: Blocker, values: BTreeSet<String>) -> Blocker {
+pub(super) fn by_name(all: Blocker, values: BTreeSet<String>) -> Blocker {
     let values = Vec::from_iter(values);
     if values.join(",").len() <= MAX_NAMES_BYTES { Blocker { accept: values, ..all } } else { all }
 }

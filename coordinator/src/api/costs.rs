@@ -11,7 +11,7 @@ use super::consents::{NO_ARCHIVE, POOLER_LOGINS};
 use super::unreplicated::MATERIALIZED_VIEWS;
 
 /// Those of a switchover or rollback.
-const SWITCHOVER: [(&str, &str); 22] = [
+const SWITCHOVER: [(&str, &str); 23] = [
     (
         LARGE_OBJECTS,
         "Large objects written since the conversion or the latest switchover are missing or outdated",
@@ -32,6 +32,10 @@ const SWITCHOVER: [(&str, &str); 22] = [
     (
         APPLY_PRIVILEGES,
         "Until the operation ends, the owners of the named code can read and change the other owners' tables on the subscriber. `apply-privileges:ROLE` accepts the code of one role",
+    ),
+    (
+        pgleap_workload::report::STATEMENTS,
+        "The application is not [tried](application.md), so statements and functions may fail or mean something else. `statements:ID` accepts one finding",
     ),
     (DIFFERING_ROWS, "The rows that a validation found to differ stay so"),
     (UNVALIDATED, "Changes that a bug of that minor release has lost go unnoticed"),

@@ -1,6 +1,7 @@
 //! The fleet service. It authorizes and validates requests, proposes commands and streams replies. The modules
 //! `check`, `plan` and `state` of `pgleap_core` make the decisions.
 
+mod application;
 mod audit;
 mod blockers;
 mod check;
@@ -39,7 +40,6 @@ mod release_status;
 mod rollout;
 mod routes;
 mod start;
-mod statements;
 mod status;
 mod task_status;
 mod throughput;
@@ -102,6 +102,7 @@ pub struct Api {
     lag: Arc<Recent<Vec<LagStatus>>>,
     held: Arc<Recent<Vec<HeldClients>>>,
     inspections: Arc<Inspections>,
+    reviews: Arc<application::Reviews>,
     /// The blockers that the latest schema comparison has found.
     schemas: Arc<Recent<Vec<Blocker>>>,
     /// Ends the streams when the coordinator stops.
@@ -121,7 +122,7 @@ impl Api {
         let inspections = Arc::default();
         let held = Arc::new(Recent::new(poolers::CACHE_TTL));
         let schemas = Arc::new(Recent::new(comparisons::SCHEMA_TTL));
-        Api { raft, audit, agents, live, lag, held, inspections, schemas, stop }
+        Api { raft, audit, agents, live, lag, held, inspections, reviews: Arc::default(), schemas, stop }
     }
 }
 

@@ -149,6 +149,7 @@ impl Api {
             client_path::add(&mut status, client_path);
             client_path::add_outage(&mut status, operation, &traffic);
             super::task_status::add(&mut status, operation, &traffic);
+            self.add_application(&mut status, operation, extent);
             super::headline::add(&mut status, operation, &traffic);
             let about = (self.live.status(&operation.id, ""), now);
             fleet_status::place(&mut status, &view.state, operation, &admission, about);
@@ -194,7 +195,8 @@ impl Api {
             let blockers = self.blockers(operation, &topology, Source::Cached(None, mismatches)).await;
             return Readiness { blockers, ..Readiness::default() };
         }
-        let inspection = self.cached_inspection(operation, &topology).await;
+        let (inspection, ()) =
+            tokio::join!(self.cached_inspection(operation, &topology), self.expect_review(operation));
         let source = Source::Cached(inspection.as_ref(), mismatches);
         Readiness {
             blockers: self.blockers(operation, &topology, source).await,

@@ -62,7 +62,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 pub(crate) use agent_handshake::greet;
-pub use agents::{Agents, Cause, Connect, IsClosed, Link, ThroughputCalls, Unreachable};
+pub use agents::{AgentCalls, Agents, Cause, Connect, IsClosed, Link, ThroughputCalls, Unreachable};
 pub(crate) use apply_check::{observe, observe_with, wait_until_applied};
 pub(crate) use copy_rows::copy_local_writes;
 pub use errors::{status_diagnostic, unreachable_code};

@@ -286,6 +286,7 @@ impl Coordinator {
         }
         let problems = crate::history::problems::record_problems(api.clone(), raft.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(problems));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(Api::clone(&api).watch_applications()));
         let notifier = Notifier {
             api: api.clone(),
             raft: raft.clone(),

@@ -9,13 +9,16 @@ use pgleap_proto::agent::agent_server::{Agent, AgentServer};
 use pgleap_proto::agent::{
     AgentIdentity, CompareRequest, DefinitionsReply, DefinitionsRequest, EvidenceReply, EvidenceRequest,
     Finished, ForgetReply, ForgetRequest, HelloReply, HelloRequest, InspectReply, InspectRequest, LagReply,
-    LagRequest, LogLine, OfferReply, OfferRequest, PoolerStatsReply, PoolerStatsRequest, Progress,
-    StatementsReply, StatementsRequest, StepEvent, StepRequest, WaitingReply, step_event,
+    LagRequest, LogLine, OfferReply, OfferRequest, PoolerStatsReply, PoolerStatsRequest, Progress, StepEvent,
+    StepRequest, WaitingReply, step_event,
 };
 use pgleap_proto::caller::{Caller, Meant, NOT_MEANT};
 use pgleap_proto::step::Rehearse;
 use pgleap_proto::traffic::traffic_server::{Traffic, TrafficServer};
 use pgleap_proto::traffic::*;
+use pgleap_proto::workload::{
+    CollectRequest, ReadsReply, ReadsRequest, RunSqlReply, RunSqlRequest, TrialRequest, TrialResult, Workload,
+};
 use pgleap_proto::{Code, Diagnostic};
 use tonic::transport::server::{Router, Server};
 use tonic::{Request, Response, Status};
@@ -160,6 +163,7 @@ impl<B: Backend> Agent for Services<B> {
     type RehearseStream = Replies<StepEvent>;
     type DefinitionsStream = Replies<DefinitionsReply>;
     type CompareStream = Replies<StepEvent>;
+    type CollectStream = Replies<Workload>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         self.authenticate(&request, "perform a handshake")?;
@@ -207,8 +211,20 @@ impl<B: Backend> Agent for Services<B> {
         self.0.offer(request).map(|()| Response::new(OfferReply {}))
     }
 
-    async fn statements(&self, _: Request<StatementsRequest>) -> Result<Response<StatementsReply>, Status> {
-        Err(unsupported("statements"))
+    async fn collect(&self, _: Request<CollectRequest>) -> Result<Response<Self::CollectStream>, Status> {
+        Ok(Response::new(stream::empty().boxed()))
+    }
+
+    async fn try_workload(&self, _: Request<TrialRequest>) -> Result<Response<TrialResult>, Status> {
+        Ok(Response::new(TrialResult::default()))
+    }
+
+    async fn run_sql(&self, _: Request<RunSqlRequest>) -> Result<Response<RunSqlReply>, Status> {
+        Err(unsupported("SQL"))
+    }
+
+    async fn reads(&self, _: Request<ReadsRequest>) -> Result<Response<ReadsReply>, Status> {
+        Err(unsupported("sampled reads"))
     }
 
     async fn definitions(

@@ -3,7 +3,9 @@
 use jiff::Timestamp;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_core::format::{self, labelled};
-use pgleap_core::observations::{self, FINDINGS, PROBLEM, PROBLEM_ENDED, SEPARATOR, SETTINGS, VERSIONS};
+use pgleap_core::observations::{
+    self, APPLICATION, FINDINGS, PROBLEM, PROBLEM_ENDED, SEPARATOR, SETTINGS, VERSIONS,
+};
 use pgleap_core::state::Operation;
 use pgleap_core::state::audit::{
     ACTIONS_KEPT, Audit, CONSENT, DRY_RUN, Entry, Note, REFUSALS_KEPT, VALIDATED,
@@ -114,6 +116,7 @@ impl Report {
                 (PAUSES, rows(pauses(operation))),
                 ("Dry runs", rows(recorded(DRY_RUN).map(|(at, by, text)| (at, by, capitalized(&text))))),
                 ("Findings", latest(FINDINGS)),
+                ("Application", rows(recorded(APPLICATION))),
                 ("Changed settings", latest(SETTINGS)),
                 (
                     "Problems",

@@ -56,10 +56,15 @@ pub const WARNINGS: &[(&str, &str)] = &[
     ("remote-target", "The new server runs with other settings or privileges"),
     ("replica-lag", "The seed has to wait for that standby"),
     ("restrictions", "With PostgreSQL 9.6, only superusers can dump a whole database"),
+    ("role-administration", "Until it is granted them, that role cannot manage the other roles"),
     ("schedulers", "Jobs may run on both clusters, or on neither"),
-    ("search-path", "Replication may stop at a row that calls the function"),
+    (
+        "search-path",
+        "Replication may stop at a row that calls the function, and a refresh may fail or store other values",
+    ),
     ("snapshot", "What the finding says about the provider's upgrade"),
     ("standby-minor", "That standby may exit or hang during replay"),
+    ("statements", "A switchover needs `--accept statements:ID`, or a waiver with that subject"),
     ("subscriptions", "The switchover is refused unless the other cluster can connect to their publishers"),
     ("tablespaces", "None; the mapping has no effect"),
     (

@@ -314,7 +314,7 @@ mod tests {
         findings
             .filter(|f| {
                 f.severity() != Severity::Ok
-                    && !["failover-slots", "forecast", "minor-faults", "restrictions"]
+                    && !["failover-slots", "forecast", "minor-faults", "restrictions", "statements"]
                         .contains(&f.check.as_str())
             })
             .collect()

@@ -15,6 +15,7 @@ pub fn rehearsal(cluster: &ClusterSpec, facts: &Facts) -> Option<(String, Rehear
     let rehearse = Rehearse {
         remote_source: Some(cluster.old_node(view.leader()?.spec)).filter(|node| node.is_remote()),
         copy: cluster.copy.clone(),
+        trial: None,
         node: Some(cluster.new_node(node)),
         seed: Some(cluster.seed(node)),
         upstream: Some(cluster.rehearse_old(upstream)),

@@ -65,6 +65,12 @@ pub fn run_on_server(host: &str, server: ServerFacts, is_superuser: bool, to: u3
         (needs(name, Need::Monitor) || !is_complete && !needs_hosts) && !is_superuser
     });
     of_hosts.push("rehearsal");
+    let application = Problem::note(
+        host,
+        "statements, function bodies, new keywords, hidden functions and changed defaults need a server of the new version",
+        "Install pgleap, and run \"pgleap check CLUSTER\".",
+    );
+    findings.push(finding(NOT_CHECKED, "A check that could not run may hide a problem.", application));
     for (names, need, hint) in [
         (privileged, "a superuser", "Connect as a superuser to include them."),
         (

@@ -37,7 +37,8 @@ pub(super) fn apply(mut candidates: Vec<Candidate>, waivers: &[WaiverSpec], toda
             };
             finding.message = format!("{} ({remark})", finding.message);
         }
-        if !matched {
+        // The findings about statements come later.
+        if !matched && waiver.check != pgleap_workload::report::STATEMENTS {
             unused.push(without_effect(waiver));
         }
     }

@@ -35,6 +35,7 @@ fn of(kind: Kind) -> Action {
 
 pub(super) fn rehearse(draft: &Draft<'_>, node: &NewNodeSpec) -> Action {
     of(Kind::Rehearse(Rehearse {
+        trial: None,
         remote_source: Some(draft.old_leader_node()).filter(Node::is_remote),
         copy: draft.cluster.copy.clone(),
         node: Some(draft.cluster.new_node(node)),

@@ -1,7 +1,7 @@
 //! Parses messages of a server's log, in its three formats.
 //!
-//! The text format has a prefix that every operator configures differently (`log_line_prefix`), so nothing is
-//! read from it. A message begins at its severity. DETAIL, HINT and CONTEXT follow in separate lines (elog.c,
+//! The text format has a prefix that every operator configures differently (`log_line_prefix`), so only a
+//! role and a database are read from it. A message begins at its severity. DETAIL, HINT and CONTEXT follow in separate lines (elog.c,
 //! `send_message_to_server_log`).
 
 use serde_json::Value;
@@ -15,6 +15,10 @@ pub struct Entry {
     pub parts: Vec<(String, String)>,
     /// Empty unless the log has it: in `csvlog`, in `jsonlog`, or with `log_error_verbosity = verbose`.
     pub sqlstate: String,
+    /// Of the session. Empty unless the log has them: in its own fields, or as `%u@%d` in the prefix.
+    pub role: String,
+    /// See `role`.
+    pub database: String,
 }
 
 /// Labels that begin a message: PostgreSQL's own, and ERROR in the most used translations. Every other label
@@ -36,13 +40,28 @@ const SEVERITIES: [&str; 12] = [
 /// Severities that do not mean a failure.
 const HARMLESS: [&str; 3] = ["LOG", "NOTICE", "INFO"];
 /// Parts of a message besides its severity and text, with their columns in csvlog.
-const EXTRA_PARTS: [(&str, usize); 3] = [("DETAIL", 14), ("HINT", 15), ("CONTEXT", 18)];
+const EXTRA_PARTS: [(&str, usize); 4] = [("DETAIL", 14), ("HINT", 15), ("CONTEXT", 18), ("STATEMENT", 19)];
 /// Columns of csvlog (elog.c, `write_csvlog`).
+const CSV_ROLE: usize = 1;
+const CSV_DATABASE: usize = 2;
 const CSV_SEVERITY: usize = 11;
 const CSV_SQLSTATE: usize = 12;
 const CSV_MESSAGE: usize = 13;
 
 impl Entry {
+    /// The text of the part with this label.
+    pub fn part(&self, label: &str) -> Option<&str> {
+        self.parts.iter().find(|(own, _)| own == label).map(|(_, text)| text.as_str())
+    }
+
+    /// The statement that was logged, or that has caused the error.
+    pub fn statement(&self) -> Option<&str> {
+        let Some(message) = self.part("LOG") else { return self.part("STATEMENT") };
+        let timed = message.strip_prefix("duration: ").and_then(|rest| rest.split_once(" ms  "));
+        let (kind, statement) = timed.map_or(message, |(_, rest)| rest).split_once(": ")?;
+        (kind == "statement" || kind.starts_with("execute ")).then_some(statement)
+    }
+
     /// Whether any part contains this text.
     pub fn mentions(&self, text: &str) -> bool {
         self.parts.iter().any(|(_, part)| part.contains(text))
@@ -81,7 +100,7 @@ impl Entry {
     /// One line for each part. Leaves out statements, because they contain what users wrote.
     pub fn lines(&self) -> Vec<String> {
         let parts = self.parts.iter().filter(|(label, _)| !matches!(label.as_str(), "STATEMENT" | "QUERY"));
-        parts.map(|(label, text)| format!("{label}: {text}")).collect()
+        parts.map(|(label, text)| format!("{label}: {}", text.replace('\n', " "))).collect()
     }
 }
 
@@ -100,8 +119,8 @@ fn parse_text(text: &str) -> Vec<Entry> {
     for line in text.lines() {
         if let Some(more) = line.strip_prefix('\t') {
             if let Some((_, part)) = entries.last_mut().and_then(|entry| entry.parts.last_mut()) {
-                part.push(' ');
-                part.push_str(more.trim());
+                part.push('\n');
+                part.push_str(more);
             }
             continue;
         }
@@ -111,7 +130,17 @@ fn parse_text(text: &str) -> Vec<Entry> {
             Some(entry) if !SEVERITIES.contains(&label) && !label.starts_with("DEBUG") => {
                 entry.parts.push(part);
             }
-            _ => entries.push(Entry { parts: vec![part], sqlstate: leading_sqlstate(rest).to_owned() }),
+            _ => {
+                let prefix = line.split(label).next().unwrap_or_default();
+                let (role, database) =
+                    prefix.split(' ').find_map(|word| word.split_once('@')).unwrap_or_default();
+                entries.push(Entry {
+                    parts: vec![part],
+                    sqlstate: leading_sqlstate(rest).to_owned(),
+                    role: role.to_owned(),
+                    database: database.to_owned(),
+                });
+            }
         }
     }
     entries
@@ -173,21 +202,27 @@ fn parse_csv(text: &str) -> Vec<Entry> {
 }
 
 fn of_csv(fields: &[String]) -> Option<Entry> {
-    let field = |at: usize| fields.get(at).map(|text| text.replace('\n', " "));
+    let field = |at: usize| fields.get(at).cloned();
     let first = (field(CSV_SEVERITY)?, field(CSV_MESSAGE)?);
     let parts = EXTRA_PARTS.iter().filter_map(|(label, at)| Some(((*label).to_owned(), field(*at)?)));
     let parts = parts.filter(|(_, text)| !text.is_empty());
-    Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate: field(CSV_SQLSTATE)? })
+    Some(Entry {
+        parts: std::iter::once(first).chain(parts).collect(),
+        sqlstate: field(CSV_SQLSTATE)?,
+        role: field(CSV_ROLE)?,
+        database: field(CSV_DATABASE)?,
+    })
 }
 
 fn parse_json(line: &str) -> Option<Entry> {
     let value: Value = serde_json::from_str(line).ok()?;
-    let text = |key: &str| value.get(key).and_then(Value::as_str).map(|text| text.replace('\n', " "));
+    let text = |key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
     let first = (text("error_severity")?, text("message")?);
     let parts =
         EXTRA_PARTS.iter().filter_map(|(label, _)| Some(((*label).to_owned(), text(&label.to_lowercase())?)));
-    let sqlstate = text("state_code").unwrap_or_default();
-    Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate })
+    let [sqlstate, role, database] =
+        ["state_code", "user", "dbname"].map(|key| text(key).unwrap_or_default());
+    Some(Entry { parts: std::iter::once(first).chain(parts).collect(), sqlstate, role, database })
 }
 
 #[cfg(test)]

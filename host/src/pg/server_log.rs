@@ -88,17 +88,19 @@ fn length(file: &Path) -> u64 {
 
 /// Reads the end of a file. A file that cannot be read is empty here, because the text is only evidence.
 pub fn tail(file: &Path, from: u64) -> String {
-    let read = || -> std::io::Result<Vec<u8>> {
-        let end = length(file);
-        // If the file was truncated or replaced since, reads it from the beginning.
-        let from = if from > end { 0 } else { from };
-        let mut opened = std::fs::File::open(file)?;
-        opened.seek(SeekFrom::Start(from.max(end.saturating_sub(MAX_TAIL_BYTES))))?;
-        let mut bytes = Vec::new();
-        opened.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
+    read_end(file, from, MAX_TAIL_BYTES).map(|(text, _)| text).unwrap_or_default()
+}
+
+/// The last `most` bytes after a position, and the position of their end.
+pub fn read_end(file: &Path, from: u64, most: u64) -> std::io::Result<(String, u64)> {
+    let end = length(file);
+    // If the file was truncated or replaced since, reads it from the beginning.
+    let from = if from > end { 0 } else { from };
+    let mut opened = std::fs::File::open(file)?;
+    let start = opened.seek(SeekFrom::Start(from.max(end.saturating_sub(most))))?;
+    let mut bytes = Vec::new();
+    opened.take(most).read_to_end(&mut bytes)?;
+    Ok((String::from_utf8_lossy(&bytes).into_owned(), start + bytes.len() as u64))
 }
 
 #[cfg(test)]

@@ -38,7 +38,9 @@ impl Query {
 }
 
 /// After `check.c` of pg_upgrade. What concerns the whole cluster is queried in its first database only.
-const QUERIES: [Query; 17] = [
+const QUERIES: [Query; 19] = [
+    Query { name: "role-administrators", below: 16, sql: crate::hazards::ROLE_ADMINISTRATORS },
+    Query { name: "refreshed-views", below: 17, sql: crate::hazards::UNREFRESHABLE_VIEWS },
     Query {
         name: "session-libraries",
         below: u32::MAX,

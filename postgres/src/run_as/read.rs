@@ -94,6 +94,21 @@ pub fn for_transaction(name: &'static str, role: &str, body: &'static str) -> St
     format!("{}; SET TRANSACTION READ ONLY", definer::uncommitted(name, role, body))
 }
 
+/// The statements that give a role a function like that of [`for_transaction`], which standbys can use. `name` is quoted
+/// and has its schema. The function has to be dropped soon, because it prevents `DROP ROLE`.
+pub fn for_standbys(name: &str, role: &str, body: &'static str) -> String {
+    let signature = format!("{name}(query text, given text[]) RETURNS SETOF record");
+    let block = format!(
+        "DECLARE name text := {}; owner regrole := {}; BEGIN EXECUTE replace({}, '{{oid}}', owner::oid::text); \
+         {REVOKE_GRANTS}; EXECUTE format('REVOKE ALL ON FUNCTION %1$s(text, text[]) FROM PUBLIC; \
+           ALTER FUNCTION %1$s(text, text[]) OWNER TO %2$s', name, owner); END",
+        literal(name),
+        literal(&ident(role)),
+        definer::create(&signature, "{oid}", body)
+    );
+    format!("DO {}", literal(&block))
+}
+
 /// One snapshot of one table. A session whose reader is dropped without [`Reader::end`] must not be used again.
 pub struct Reader<'a> {
     session: &'a Session,

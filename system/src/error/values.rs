@@ -4,6 +4,8 @@
 //! Names of tables, columns and constraints remain, and so do counts. The removed text can still be read on
 //! the host: in the server's log, and in the agent's state directory.
 
+use pgleap_common::sql_text::{Kind, tokens};
+
 /// Replaces what was removed from a message.
 const MASK: &str = "…";
 /// Replaces a literal of a statement.
@@ -89,58 +91,13 @@ fn row_in(text: &str) -> Option<usize> {
 
 /// A statement without its literals and comments. A truncated statement may end in the middle of one.
 pub fn statement(sql: &str) -> String {
-    let mut out = String::with_capacity(sql.len());
-    let mut rest = sql;
-    while let Some(c) = rest.chars().next() {
-        let in_word = out.chars().next_back().is_some_and(|c| c.is_alphanumeric() || "_$".contains(c));
-        let (length, shown) = match c {
-            '\'' => {
-                // E'…' has escapes; N'…', B'…' and X'…' have none.
-                let mut before = out.chars().rev();
-                let escapes = before.next().is_some_and(|c| matches!(c, 'e' | 'E'))
-                    && !before.next().is_some_and(|c| c.is_alphanumeric() || c == '_');
-                (string(rest, escapes), LITERAL)
-            }
-            '"' => {
-                let end = rest.get(1..).and_then(|name| name.find('"')).map_or(rest.len(), |end| end + 2);
-                (end, rest.get(..end).unwrap_or_default())
-            }
-            '-' if rest.starts_with("--") => (rest.find('\n').unwrap_or(rest.len()), ""),
-            '/' if rest.starts_with("/*") => (rest.find("*/").map_or(rest.len(), |end| end + 2), ""),
-            '$' if !in_word && dollar(rest).is_some() => (dollar(rest).unwrap_or(1), LITERAL),
-            '0'..='9' if !in_word => {
-                (rest.find(|c: char| !c.is_alphanumeric() && c != '.').unwrap_or(rest.len()), LITERAL)
-            }
-            c => (c.len_utf8(), rest.get(..c.len_utf8()).unwrap_or_default()),
-        };
-        out.push_str(shown);
-        rest = rest.get(length..).unwrap_or_default();
-    }
-    out
-}
-
-/// Length of a string literal with its quotes. Doubled quotes belong to the literal.
-fn string(text: &str, escapes: bool) -> usize {
-    let mut characters = text.char_indices().skip(1).peekable();
-    while let Some((at, c)) = characters.next() {
-        match c {
-            '\\' if escapes => drop(characters.next()),
-            '\'' if characters.peek().is_some_and(|(_, next)| *next == '\'') => drop(characters.next()),
-            '\'' => return at + 1,
-            _ => {}
-        }
-    }
-    text.len()
-}
-
-/// Length of `$tag$…$tag$`; `None` for a parameter like `$1`.
-fn dollar(text: &str) -> Option<usize> {
-    let tag = text.get(1..)?.find('$').map(|end| end + 2)?;
-    let name = text.get(1..tag - 1)?;
-    let fits = name.chars().all(|c| c.is_alphanumeric() || c == '_')
-        && !name.starts_with(|c: char| c.is_ascii_digit());
-    let mark = text.get(..tag).filter(|_| fits)?;
-    Some(text.get(tag..)?.find(mark).map_or(text.len(), |end| tag + end + tag))
+    let mut previous = Kind::Space;
+    let shown = |(kind, text)| match (std::mem::replace(&mut previous, kind), kind) {
+        (_, Kind::Comment) | (Kind::Number, Kind::Word) => "",
+        (_, Kind::String | Kind::Number) => LITERAL,
+        _ => text,
+    };
+    tokens(sql).map(shown).collect()
 }
 
 #[cfg(test)]
@@ -213,7 +170,7 @@ mod tests {
     fn statements_lose_their_literals() {
         let cases = [
             ("UPDATE t2 SET a = 'x''y', b=-1.5e3 WHERE id = $1", "UPDATE t2 SET a = ?, b=-? WHERE id = $1"),
-            ("SELECT E'it\\'s', $$a'b$$, $t$ $$ $t$, \"1'a\", c1", "SELECT E?, ?, ?, \"1'a\", c1"),
+            ("SELECT E'it\\'s', $$a'b$$, $t$ $$ $t$, \"1'a\", c1", "SELECT ?, ?, ?, \"1'a\", c1"),
             ("SELECT 1 -- for ann\n, 2 /* and bob */ + 3", "SELECT ? \n, ?  + ?"),
             ("INSERT INTO t VALUES ('cut of", "INSERT INTO t VALUES (?"),
         ];

@@ -21,6 +21,7 @@ macro_rules! test_each {
     )+};
 }
 
+mod application;
 mod bad_input;
 mod borrow;
 mod by_hand;

@@ -289,6 +289,13 @@ impl Merging<'_> {
                 let notice = Problem::notice(key, format!("will be retried: {}", refusal.message()));
                 self.problems.push(Problem { blocks: persists, ..notice });
             }
+            // The subscriber's version has no such setting, nor what it would control.
+            Some(refusal)
+                if matches!(key, Key::Setting { name, .. } if refusal.message().contains(&format!("\"{name}\"")))
+                    && *refusal.code() == SqlState::UNDEFINED_OBJECT =>
+            {
+                self.problems.push(Problem::notice(key, "the subscriber has no such setting"));
+            }
             Some(refusal) => self.problems.push(Problem::new(key, format!("failed: {}", refusal.message()))),
             None => return Err(error).with_context(|| "could not apply the changes of roles and settings"),
         }

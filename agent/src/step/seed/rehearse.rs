@@ -15,6 +15,8 @@
 //! Then it updates the extensions, and writes some real rows into tables whose indexes, constraints or generated columns call functions
 //! of users.
 //!
+//! For `check`, it finally tries the application's statements and functions there.
+//!
 //! The rehearsal changes nothing on the old cluster and leaves nothing on this host. It returns a fingerprint
 //! of what it rehearsed, so that a later step need not rehearse the same schema again.
 //!
@@ -27,7 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use async_trait::async_trait;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_common::quote::conninfo;
 use pgleap_common::statements::event_triggers::quiet_login;
@@ -48,6 +50,7 @@ use pgleap_system::program::Program;
 
 use crate::step::copy::archive;
 use crate::step::{Probe, Step};
+use crate::workload::trial;
 
 /// Number of attempts for a dump. A standby cancels a dump if replaying a lock conflicts with it ("conflict
 /// with recovery"), and roles may change meanwhile.
@@ -62,8 +65,8 @@ const TRANSACTION_SIZE: usize = 50;
 /// See [`Rehearse`].
 pub struct RehearseStep {
     params: Rehearse,
-    /// The fingerprint of what `act` has rehearsed, for `verify`.
-    rehearsed: OnceLock<String>,
+    /// The result of `act`, for `verify`.
+    rehearsed: OnceLock<RehearsedOutput>,
 }
 
 impl RehearseStep {
@@ -81,14 +84,14 @@ impl Step for RehearseStep {
     }
 
     async fn act(&self, cx: &Context) -> Result<()> {
-        let fingerprint = rehearse(cx, &self.params, "").await?;
-        self.rehearsed.get_or_init(|| fingerprint);
+        let output = rehearse(cx, &self.params, "").await?;
+        self.rehearsed.get_or_init(|| output);
         Ok(())
     }
 
     async fn verify(&self, _cx: &Context) -> Result<Output> {
-        let fingerprint = self.rehearsed.get().cloned().unwrap_or_default();
-        Ok(Output { kind: Some(output::Kind::Rehearsed(RehearsedOutput { fingerprint })) })
+        let output = self.rehearsed.get().cloned().unwrap_or_default();
+        Ok(Output { kind: Some(output::Kind::Rehearsed(output)) })
     }
 
     async fn undo(&self, cx: &Context) -> Result<()> {
@@ -98,9 +101,10 @@ impl Step for RehearseStep {
 
 /// Runs the rehearsal and removes the scratch cluster in any case. Returns the fingerprint of what it
 /// rehearsed, or an empty text if there is none. Does nothing if the fingerprint equals `rehearsed`.
-pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<String> {
+pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Result<RehearsedOutput> {
     if let Some(source) = &params.remote_source {
-        return Box::pin(remote::rehearse(cx, params, source)).await.map(|()| String::new());
+        let trial = Box::pin(remote::rehearse(cx, params, source)).await?;
+        return Ok(RehearsedOutput { fingerprint: String::new(), trial: trial.map(Box::new) });
     }
     let node = required(&params.node, "node")?;
     let upstream = match &params.primary {
@@ -116,7 +120,7 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
     if !rehearsed.is_empty() && fingerprint(cx, node, upstream, &old).await == rehearsed {
         cx.report
             .log("pgleap", "skipping the restore because the schema is unchanged since the last rehearsal");
-        return Ok(rehearsed.to_owned());
+        return Ok(RehearsedOutput { fingerprint: rehearsed.to_owned(), trial: None });
     }
     let scratch = Scratch::of(cx, node, &old.install_user)?;
     let mut attempt = 1;
@@ -128,9 +132,17 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
             }
             None => restore(cx, node, upstream, &old, &scratch).await,
         };
+        let outcome = match (outcome, &params.trial) {
+            (Ok(fingerprint), Some(wanted)) => {
+                let restarted = scratch.restart_normally(old.libraries.as_deref().unwrap_or_default());
+                let tried = restarted.and_then(|()| Box::pin(trial::run(&scratch.node, wanted))).await;
+                tried.map(|result| RehearsedOutput { fingerprint, trial: Some(Box::new(result)) })
+            }
+            (outcome, _) => outcome.map(|fingerprint| RehearsedOutput { fingerprint, trial: None }),
+        };
         let removed = scratch.remove(cx).await;
         if attempt == DUMP_ATTEMPTS || !outcome.as_ref().is_err_and(lacks_a_role) {
-            return outcome.and_then(|fingerprint| removed.map(|()| fingerprint));
+            return outcome.and_then(|output| removed.map(|()| output));
         }
         removed?;
         attempt += 1;

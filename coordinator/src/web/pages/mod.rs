@@ -1,6 +1,7 @@
 //! Renders pages from the status. `maud` escapes every text. A page works without its script, which replaces the
 //! parts that have changed, moves the cursor of a chart, and copies commands.
 
+mod application;
 mod charts;
 mod checklist;
 mod data;

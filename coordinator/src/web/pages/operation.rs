@@ -10,6 +10,7 @@ use pgleap_proto::Code;
 use pgleap_proto::fleet::{OperationStatus, PageReply};
 use pgleap_proto::states::{DatabaseState, OperationState};
 
+use super::application::application;
 use super::charts::charts;
 use super::checklist::{checklist, measured_pause};
 use super::data::data;
@@ -42,6 +43,7 @@ pub(in crate::web) fn operation(visitor: &Visitor, cluster: &Cluster, range: &st
             (decision(visitor, status))
             section { @if active.is_some() { (topology(cluster)) } }
         }
+        section { (application(status)) }
         section {
             (charts(cluster, Some(range)))
             @for lines in format::apply_rates(&status.apply_rates) { p class="dim" { "Applying " (lines.join("; ")) } }

@@ -72,6 +72,7 @@ mod replica_identity;
 mod replica_lag;
 mod replica_triggers;
 mod restrictions;
+mod role_administration;
 mod roles;
 mod row_security;
 mod schedulers;
@@ -82,6 +83,7 @@ mod shared_hosts;
 mod slots;
 mod snapshot;
 mod standby_minor;
+mod statements;
 mod subscriptions;
 mod synchronous;
 mod tablespaces;
@@ -168,6 +170,8 @@ pub static TABLE: &[Check] = &[
     row_security::CHECK,
     search_path::CHECK,
     constraints::CHECK,
+    statements::CHECK,
+    role_administration::CHECK,
     prepared_transactions::CHECK,
     long_transactions::CHECK,
     subscriptions::CHECK,

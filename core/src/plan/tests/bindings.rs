@@ -24,7 +24,9 @@ fn output(step: &PlannedStep) -> Output {
             }
             Some(OutputKind::Slots(SlotsOutput { slots, timeline: 1 }))
         }
-        Kind::Rehearse(_) => Some(OutputKind::Rehearsed(RehearsedOutput { fingerprint: "rehearsed".into() })),
+        Kind::Rehearse(_) => {
+            Some(OutputKind::Rehearsed(RehearsedOutput { fingerprint: "rehearsed".into(), trial: None }))
+        }
         Kind::RecoverTo(_) => {
             Some(OutputKind::Recovered(RecoveredOutput { timeline: 2, ..RecoveredOutput::default() }))
         }

@@ -1,11 +1,13 @@
 //! Rehearses the copy of a remote node: into a scratch cluster, or into a scratch database of a remote target.
 
+use futures::future::OptionFuture;
 use pgleap_host::upgrade::sample_rows;
 use pgleap_host::upgrade::scratch::Scratch;
 use pgleap_postgres::sql::{self, ident};
 use pgleap_proto::node::{Conninfo, Node, Remote};
 use pgleap_proto::step::Rehearse;
 use pgleap_proto::traffic::Locale;
+use pgleap_proto::workload::{Trial, TrialResult};
 use pgleap_system::context::{Context, REHEARSAL};
 use pgleap_system::deletions::{Evidence, Statement};
 use pgleap_system::error::{Code, Result, WithCode, WithContext, required};
@@ -14,6 +16,7 @@ use super::copy::execute;
 use crate::replication::copy::remote::instance::{self, Instance, SCRATCH};
 use crate::replication::copy::{configuration, remote, schema};
 use crate::replication::globals::{self, Claim};
+use crate::workload::trial;
 
 struct Dump {
     database: String,
@@ -22,19 +25,21 @@ struct Dump {
     statements: String,
 }
 
-pub(super) async fn rehearse(cx: &Context, params: &Rehearse, source: &Node) -> Result<()> {
+pub(super) async fn rehearse(cx: &Context, params: &Rehearse, source: &Node) -> Result<Option<TrialResult>> {
     let (node, upstream) = (required(&params.node, "node")?, required(&params.upstream, "upstream")?);
     let source =
         &if source.host == node.host { source.clone() } else { from_other_host(source, node, upstream) };
     let locale = params.copy.as_ref().and_then(|options| options.locale.as_ref());
     // Before the roles, so that those include every owner.
     let dumps = Box::pin(dump_all(cx, source, node, locale)).await.with_code(Code::SchemaRestoreFailed)?;
+    let wanted = params.trial.as_deref();
     let outcome = if node.is_remote() {
-        Box::pin(on_target(cx, source, node, &dumps)).await
+        Box::pin(on_target(cx, source, node, &dumps, wanted)).await
     } else {
-        Box::pin(on_scratch(cx, (source, upstream), node, &dumps)).await
+        Box::pin(on_scratch(cx, (source, upstream), node, &dumps, wanted)).await
     };
-    outcome.and(Box::pin(clean_up(cx, node)).await).or_code(Code::SchemaRestoreFailed)
+    let removed = Box::pin(clean_up(cx, node)).await;
+    outcome.and_then(|result| removed.map(|()| result)).or_code(Code::SchemaRestoreFailed)
 }
 
 pub(super) async fn clean_up(cx: &Context, node: &Node) -> Result<()> {
@@ -78,7 +83,14 @@ async fn dump_all(cx: &Context, source: &Node, node: &Node, locale: Option<&Loca
     Ok(dumps)
 }
 
-async fn on_target(cx: &Context, source: &Node, node: &Node, dumps: &[Dump]) -> Result<()> {
+async fn on_target(
+    cx: &Context,
+    source: &Node,
+    node: &Node,
+    dumps: &[Dump],
+    wanted: Option<&Trial>,
+) -> Result<Option<TrialResult>> {
+    let mut parts = Vec::new();
     let instance = Instance::lock(cx, node).await?;
     let mut claim = instance.claim(REHEARSAL).await?;
     globals::copy_for_rehearsal(source, node, Some(&mut claim)).await?;
@@ -91,8 +103,11 @@ async fn on_target(cx: &Context, source: &Node, node: &Node, dumps: &[Dump]) -> 
         schema::restore(node, SCRATCH, statements)
             .await
             .with_context(|| format!("database \"{database}\""))?;
+        if let Some(wanted) = wanted {
+            parts.push(Box::pin(trial::in_database(node, SCRATCH, database, wanted)).await?);
+        }
     }
-    Ok(())
+    OptionFuture::from(wanted.map(|wanted| trial::complete(node, wanted, parts))).await.transpose()
 }
 
 async fn on_scratch(
@@ -100,7 +115,8 @@ async fn on_scratch(
     (source, upstream): (&Node, &Conninfo),
     node: &Node,
     dumps: &[Dump],
-) -> Result<()> {
+    wanted: Option<&Trial>,
+) -> Result<Option<TrialResult>> {
     let (scratch, facts) =
         (Scratch::of(cx, node, &node.superuser)?, remote::configuration::read(source).await?);
     let libraries = facts.settings.iter().find(|setting| setting.name == "shared_preload_libraries");
@@ -125,5 +141,6 @@ async fn on_scratch(
         let found = sample_rows::failures(cx, (node, upstream), &scratch, database).await?;
         failing.extend(found.into_iter().map(|failure| format!("{failure} (database \"{database}\")")));
     }
-    super::check_sample_rows(node, &failing)
+    super::check_sample_rows(node, &failing)?;
+    OptionFuture::from(wanted.map(|wanted| Box::pin(trial::run(&scratch.node, wanted)))).await.transpose()
 }
