@@ -22,6 +22,7 @@ help:
 	@echo 'make bench-apply       measure how fast a backlog is applied, and the latency after a switchover'
 	@echo 'make bench-copy        measure a logical copy, compared with a subscription and pgcopydb'
 	@echo 'make bench-idle        measure what an idle operation costs'
+	@echo 'make bench-application measure how long 5,000 statements and 5,000 functions take to try'
 	@echo 'make bench-group       measure three coordinators with 10, 100 and 1,000 simulated agents (long)'
 	@echo 'make deb, make rpm     packages of agent and coordinator in target/packages'
 	@echo 'make audit             check the dependencies for advisories, licenses and sources'
@@ -225,6 +226,10 @@ bench-copy: setup-servers setup-compiler
 bench-idle: setup-servers
 	$(CARGO) build --release --features benchmarks --bins
 	$(CARGO) run --release --features benchmarks --bin bench -- idle
+
+bench-application: setup-servers
+	$(CARGO) build --release --features benchmarks --bins
+	$(CARGO) run --release --features benchmarks --bin bench -- application
 
 bench-group: setup-servers
 	$(CARGO) build --release -p pgleap -p pgleap-tests --features benchmarks --bins

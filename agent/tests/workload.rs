@@ -59,7 +59,7 @@ async fn users_code_gains_nothing_and_nothing_is_executed() {
     );
     let left = "SELECT (SELECT count(*) FROM public.kept) + (SELECT count(*) FROM mallory.t) \
         + (SELECT count(*) FROM pg_roles WHERE rolname ~ '^pgleap')";
-    assert_eq!(cluster.sql("postgres", left), "0");
+    assert_eq!(cluster.sql("postgres", left).trim(), "0");
 
     let holder = sql::connect(&cluster.node, "postgres").await.unwrap();
     holder.batch_execute("BEGIN; LOCK mallory.t").await.unwrap();

@@ -143,7 +143,7 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     if coverage.evaluated < coverage.statements {
         let number = count(coverage.statements - coverage.evaluated, "statement", "statements");
         notes.push(format!(
-            "not evaluated: {number} that cannot be prepared outside the client's session; --json lists more"
+            "not evaluated: {number} that could not be prepared on the present version; --json lists more"
         ));
         let first = others.filter(|one| !one.problem.is_empty()).take(MAX_UNEVALUATED);
         notes.extend(first.map(|one| format!("  {}: {}", one.problem, report::shortened(&one.text))));
@@ -208,7 +208,7 @@ statement 0123456789 of role \"app\" in database \"shop\" fails on 18: no column
   25% of the execution time
   to accept it: --accept statements:0123456789
 
-not evaluated: 1 statement that cannot be prepared outside the client's session; --json lists more
+not evaluated: 1 statement that could not be prepared on the present version; --json lists more
   no table: TABLE t";
         assert_eq!(render(&reply, &Out::captured(false)).join("\n"), expected);
         assert!(has_findings(&reply));

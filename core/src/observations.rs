@@ -14,16 +14,16 @@ use crate::check::View;
 use crate::configuration;
 use crate::state::audit::{Audit, Entry, Note, TEXT_BYTES, shortened};
 
-/// The verb of the minor versions. Every observation of the servers starts with them.
+/// The verb of the minor versions. Every observation of them starts with them.
 pub const VERSIONS: &str = "versions";
 /// The verb of the findings of the check.
 pub const FINDINGS: &str = "findings";
 /// The verb of the settings that differ.
 pub const SETTINGS: &str = "settings";
+/// All of these verbs.
+pub const VERBS: [&str; 3] = [VERSIONS, FINDINGS, SETTINGS];
 /// The verb of a review of the application.
 pub const APPLICATION: &str = "application";
-/// All of these verbs.
-pub const VERBS: [&str; 4] = [VERSIONS, FINDINGS, SETTINGS, APPLICATION];
 /// The verb of a problem that needed attention without stopping the operation, and therefore has no event.
 pub const PROBLEM: &str = "problem";
 /// The verb of its end. The detail is its code.

@@ -344,7 +344,8 @@ pub const UNQUALIFIED_FUNCTIONS: &str = concat!(unqualified!("
   UNION SELECT d.refobjid, a.attrelid, format('generated column %I', a.attname)
   FROM pg_catalog.pg_depend d JOIN pg_catalog.pg_attrdef f ON f.oid = d.objid
   JOIN pg_catalog.pg_attribute a ON a.attrelid = f.adrelid AND a.attnum = f.adnum AND @attgenerated(a) <> ''
-  WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass AND d.refclassid = 'pg_catalog.pg_proc'::regclass"), " ORDER BY 1");
+  WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass
+    AND d.refclassid = 'pg_catalog.pg_proc'::regclass"), " ORDER BY 1");
 
 /// See the file.
 pub const REFRESHED_VIEWS: &str = include_str!("refreshed_views.sql");

@@ -107,7 +107,7 @@ const TABLES: &str = r#"
     ALTER TABLE notes REPLICA IDENTITY FULL;
     CREATE TABLE "Wörter ""x""" ("select" int PRIMARY KEY, "Größe" real);
     CREATE COLLATION "json_query" FROM "C";
-    CREATE TABLE "json_table" (id int PRIMARY KEY, "json" text, "json_value" jsonb, "system_user" text COLLATE "json_query" UNIQUE,
+    CREATE TABLE "json_table" (id int PRIMARY KEY, "json" text, "json_value" jsonb, "json_exists" text COLLATE "json_query" UNIQUE,
         about regclass);
     CREATE TABLE empty (id int PRIMARY KEY);
     CREATE TABLE measured (station int NOT NULL, at date NOT NULL, value double precision, PRIMARY KEY (station, at))

@@ -93,7 +93,10 @@ fn keeps_types(before: &[String], after: &[String]) -> bool {
         if STRINGS.contains(&element) { name.replacen(element, "text", 1) } else { name.clone() }
     };
     let mut rest = after.iter().map(family);
-    after.is_empty() || before.iter().map(family).all(|name| rest.any(|other| other == name))
+    // A client has no use for `void`.
+    after.is_empty()
+        || before == ["void"]
+        || before.iter().map(family).all(|name| rest.any(|other| other == name))
 }
 
 impl Trials<'_> {
@@ -202,15 +205,21 @@ impl Trials<'_> {
     }
 
     fn of_collision(&self, collision: &Collision) -> Concern {
-        let message = match collision.kind() {
-            Collides::View => format!("on {} {}", self.to(), collision.meaning),
-            _ => format!("has a name that on {} {}", self.to(), collision.meaning),
+        let (message, remedy) = match collision.kind() {
+            Collides::View => {
+                (format!("on {} {}", self.to(), collision.meaning), "names that do not depend on search_path")
+            }
+            _ => (
+                format!("has a name that on {} {}", self.to(), collision.meaning),
+                "renaming it, with the old name qualified and in double quotes, so that the change can be replayed",
+            ),
         };
         Concern {
             kind: Kind::OtherMeaning.into(),
             id: id(&collision.database, &collision.qualified_name),
             database: collision.database.clone(),
             subject: collision.object.clone(),
+            remedies: vec![remedy.to_owned()],
             message,
             ..Concern::default()
         }

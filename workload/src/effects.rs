@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use crate::tokens::{Kind, Token, is_at, is_before, read};
+use crate::tokens::{Kind, Token, closing, is_at, is_before, read};
 
 /// A function, relation, type or operator.
 #[derive(Debug, Clone)]
@@ -45,15 +45,15 @@ pub enum Comparable {
     Nothing,
     /// Only the number of rows.
     Count,
-    /// The rows in any order.
-    Rows,
+    /// The rows in any order, if there are fewer than the statement's `LIMIT`. Otherwise their number.
+    RowsBelow(u64),
 }
 
 const ACTING: &str = "insert update delete merge execute call share lock notify copy";
 const VARYING: &str = "now current_date current_time current_timestamp localtime localtimestamp statement_timestamp \
     transaction_timestamp age version current_setting tablesample information_schema ctid xmin xmax tableoid oid \
     inet_server_addr inet_server_port";
-const UNORDERED: &str = "limit fetch offset over array array_agg string_agg json_agg jsonb_agg json_object_agg \
+const UNORDERED: &str = "limit fetch offset over array_agg string_agg json_agg jsonb_agg json_object_agg \
     jsonb_object_agg xmlagg any_value";
 /// Strings that stand for the present time.
 const TIMES: [&str; 4] = ["'now'", "'today'", "'yesterday'", "'tomorrow'"];
@@ -101,7 +101,14 @@ fn varies(tokens: &[Token]) -> bool {
 }
 
 fn chooses_rows(tokens: &[Token]) -> bool {
-    tokens.windows(2).any(|pair| pair[0].is("distinct") && pair[1].is("on"))
+    let is_sorted = |open| {
+        closing(tokens, open)
+            .is_some_and(|end| is_before(tokens, end, "1") && is_before(tokens, end - 1, "by"))
+    };
+    tokens.windows(2).enumerate().any(|(at, pair)| {
+        pair[0].is("distinct") && pair[1].is("on")
+            || pair[0].is("array") && pair[1].is("(") && !is_sorted(at + 1)
+    })
 }
 
 impl Effects {
@@ -118,10 +125,14 @@ impl Effects {
     /// None: the statement must not be executed.
     pub fn comparable(&self, tokens: &[Token]) -> Option<Comparable> {
         let is_read = is_read(tokens) && !self.acting.are_in(tokens);
+        let (unlimited, limit) = match tokens {
+            [rest @ .., word, number] if word.is("limit") => (rest, number.text.parse().unwrap_or(0)),
+            _ => (tokens, u64::MAX),
+        };
         is_read.then(|| match () {
             () if varies(tokens) || self.varying.are_in(tokens) => Comparable::Nothing,
-            () if chooses_rows(tokens) || self.unordered.are_in(tokens) => Comparable::Count,
-            () => Comparable::Rows,
+            () if chooses_rows(unlimited) || self.unordered.are_in(unlimited) => Comparable::Count,
+            () => Comparable::RowsBelow(limit),
         })
     }
 }
@@ -172,8 +183,9 @@ mod tests {
             ("SELECT 1) AS a, (SELECT 2", None),
             ("SELECT U&\"r\\0061ndom\"()", None),
             ("SELECT FROM recent", Some(Comparable::Nothing)),
-            ("SELECT a FROM t LIMIT 1", Some(Comparable::Count)),
-            ("SELECT random, total() FROM t", Some(Comparable::Rows)),
+            ("SELECT ARRAY(SELECT a FROM t)", Some(Comparable::Count)),
+            ("SELECT ARRAY[a] FROM t LIMIT 21", Some(Comparable::RowsBelow(21))),
+            ("SELECT random, total() FROM t", Some(Comparable::RowsBelow(u64::MAX))),
         ] {
             assert_eq!(effects.comparable(&read(sql)), expected, "{sql}");
         }

@@ -17,7 +17,7 @@ pub const WINDOW_CALLS: f64 = 30.0;
 pub const MAX_STATEMENTS: usize = 50_000;
 const MAX_ERRORS: usize = 1_000;
 /// How the messages begin that say nothing about the version. A log in plain text has no SQLSTATE.
-const ORDINARY: [&str; 12] = [
+const ORDINARY: [&str; 15] = [
     "canceling ",
     "deadlock ",
     "could not serialize ",
@@ -30,6 +30,9 @@ const ORDINARY: [&str; 12] = [
     "current transaction is aborted",
     "cannot execute ",
     "prepared statement ",
+    "invalid input ",
+    "value too long",
+    "division by zero",
 ];
 
 /// The sums of one node.

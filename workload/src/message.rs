@@ -1,8 +1,7 @@
 //! A server's error message without the values that it may quote.
 
 /// These precede the quoted name of an object.
-const OBJECTS: &str =
-    "relation column constraint function table type schema index parameter sequence view role field";
+const OBJECTS: &str = "relation column constraint function table type schema index parameter sequence view role field collation";
 const QUOTES: [char; 7] = ['"', '\'', '«', '»', '„', '“', '「'];
 /// A function can put anything into its own message.
 pub const RAISED: &str = "a function raised an exception";
@@ -21,7 +20,10 @@ pub fn masked(message: &str) -> String {
             .next_back()
             .is_some_and(|word| OBJECTS.split(' ').any(|object| object == word));
         let name = quoted.strip_prefix('"').and_then(|name| name.split_once('"')).filter(|(name, _)| {
-            names_object && name.chars().all(|c| c.is_alphanumeric() || "_.$".contains(c))
+            // The token at a syntax error is no constant if it has neither digits nor quotes.
+            names_object && name.chars().all(|c| c.is_alphanumeric() || "_.$-".contains(c))
+                || before.ends_with("near ")
+                    && name.chars().all(|c| c.is_ascii_alphabetic() || "_(),".contains(c))
         });
         kept += before;
         let Some((name, after)) = name else {
@@ -60,6 +62,7 @@ mod tests {
                 "trailing junk after numeric literal at or near …",
             ),
             ("value \"ann\" column \"bob\" is out of range", "value …"),
+            ("syntax error at or near \")\"", "syntax error at or near \")\""),
             ("setval: value 4711 is out of bounds", "setval"),
             ("Syntaxfehler bei »ann«", "Syntaxfehler bei …"),
             ("array subscript (-4711) is wrong", "array subscript … is wrong"),

@@ -32,8 +32,12 @@ fn described(measurement: &Measurement) -> Vec<String> {
     if let Some(failure) = &measurement.failure {
         return vec![format!("ERROR: {}", failure.message)];
     }
-    let rows = measurement.rows.map(|rows| format!(", {rows} rows")).unwrap_or_default();
-    let figures = format!("{:.0} buffers, {:.2} ms{rows}", measurement.buffers, measurement.ms);
+    let rows = measurement
+        .rows
+        .map(|rows| format!(", {}", pgleap_common::units::count(rows, "row", "rows")))
+        .unwrap_or_default();
+    let figures =
+        format!("with sampled values: {:.0} buffers, {:.2} ms{rows}", measurement.buffers, measurement.ms);
     std::iter::once(figures).chain(measurement.plan.iter().flat_map(|plan| plan.lines.clone())).collect()
 }
 

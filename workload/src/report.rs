@@ -19,6 +19,21 @@ pub fn blocks(finding: &Concern) -> bool {
         && !finding.is_tools
 }
 
+/// Adds a finding about work, and joins it with what is known of that statement. A measurement replaces an estimate.
+pub fn add(findings: &mut Vec<Concern>, new: Concern) {
+    findings
+        .retain(|one| one.id != new.id || one.kind() != Kind::MoreExpensive || new.kind() != Kind::Slower);
+    let Some(known) = findings.iter_mut().find(|one| (&one.id, one.kind) == (&new.id, new.kind)) else {
+        return findings.push(new);
+    };
+    // The figures stay. The plan for real values is closer to what clients get.
+    for (lines, more) in [(&mut known.before, new.before), (&mut known.after, new.after)] {
+        lines.truncate(1);
+        lines.extend(more);
+    }
+    known.remedies.extend(new.remedies);
+}
+
 /// Puts failures first, then other answers, then regressions, each by their effect on the workload.
 pub fn sort(findings: &mut [Concern]) {
     findings

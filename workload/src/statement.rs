@@ -195,7 +195,8 @@ pub fn fingerprint(normalized: &str) -> String {
     let tokens = read(normalized);
     let mut parts: Vec<&str> = Vec::new();
     for (at, token) in tokens.iter().enumerate() {
-        let is_value = token.is_constant() || token.is_any("true false null");
+        let is_field = at > 1 && tokens[at - 2].is("extract") && tokens[at - 1].is("(");
+        let is_value = token.is_constant() || token.is_any("true false null") || is_field;
         let is_sign = token.is("-") && tokens.get(at + 1).is_some_and(Token::is_constant);
         if is_value {
             parts.push("?");
@@ -284,6 +285,7 @@ mod tests {
             id(&with_numbered_parameters("SELECT a FROM t WHERE b IN (?, ?) AND c=? AND d = ?")),
             typed
         );
+        assert_eq!(id("SELECT extract(year FROM a)"), id("SELECT extract($1 FROM a)"));
         assert_ne!(id("SELECT \"A\" FROM t"), id("SELECT \"a\" FROM t"));
     }
 

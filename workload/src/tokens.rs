@@ -71,6 +71,13 @@ pub fn write(tokens: &[Token]) -> String {
     text
 }
 
+/// Puts a blank between each parameter and a word that follows it.
+pub fn separate_parameters(tokens: &mut [Token]) {
+    for at in 1..tokens.len() {
+        tokens[at].is_spaced |= tokens[at].kind == Kind::Word && tokens[at - 1].kind == Kind::Parameter;
+    }
+}
+
 /// The statements of a script.
 pub fn statements(tokens: &[Token]) -> impl Iterator<Item = &[Token]> {
     tokens.split(|token| token.is(";")).filter(|statement| !statement.is_empty())

@@ -23,6 +23,9 @@ const ERROR_RATIO: f64 = 5.0;
 /// How long after the last one they count. A statement that has never succeeded counts until it does.
 const ERROR_SECONDS: i64 = 600;
 
+/// Of the statement in a finding. Thousands of findings have to fit into a message.
+const MAX_TEXT_CHARS: usize = 2000;
+
 /// The workloads of a cluster's nodes as one. Times become ages: they are negative, and `now` is 0.
 pub fn merged(nodes: impl IntoIterator<Item = Workload>) -> Workload {
     let mut statements: BTreeMap<String, Statement> = BTreeMap::new();
@@ -70,7 +73,7 @@ pub(crate) fn concern(kind: Kind, statement: &Statement, message: String) -> Con
         database: statement.database.clone(),
         role: statement.role.clone(),
         subject: "statement".to_owned(),
-        text: statement.text.clone(),
+        text: statement.text.chars().take(MAX_TEXT_CHARS).collect(),
         message,
         ..Concern::default()
     }
@@ -138,7 +141,8 @@ fn errors(old: &Workload, new: &Workload) -> Vec<Concern> {
     }
     let by_text = |workload: &'_ Workload| {
         let mut found: HashMap<String, (usize, f64)> = HashMap::new();
-        for (index, one) in workload.statements.iter().enumerate() {
+        let has_run = |one: &Statement| one.total.is_some_and(|total| total.calls > 0.0);
+        for (index, one) in workload.statements.iter().enumerate().filter(|(_, one)| has_run(one)) {
             found.entry(fingerprint(&one.text)).or_insert((index, 0.0)).1 += one.watched_calls;
         }
         found
@@ -156,7 +160,7 @@ fn errors(old: &Workload, new: &Workload) -> Vec<Concern> {
         let is_recent = -error.last_at <= ERROR_SECONDS;
         // Any other error may be a person's typo, and without statistics no success would end it.
         let is_applications = known.is_some() || !error.function.is_empty() && is_recent;
-        let always_fails = new_calls == error.count && old_errors == 0.0 && !error.is_ordinary;
+        let always_fails = !after.contains_key(&key) && old_errors == 0.0 && !error.is_ordinary;
         let expected = new_calls * (old_errors + 1.0) / (old_calls + 1.0);
         let fails_more =
             is_recent && error.count >= MIN_ERRORS.max(expected * ERROR_RATIO).max(new_calls * MIN_SHARE);

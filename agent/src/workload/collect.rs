@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use pgleap_common::pg_version::Feature;
 use pgleap_host::pg::log_files::{self, Format};
 use pgleap_host::pg::{log_entries, server_log};
 use pgleap_host::state::records::{self, Record};
@@ -166,7 +167,8 @@ fn entries(function: &str, columns: &[&str]) -> String {
         sum(&["jit_generation_time", "jit_inlining_time", "jit_optimization_time", "jit_emission_time"]);
     let top_level = if columns.contains(&"toplevel") { "toplevel" } else { "true" };
     format!(
-        "SELECT concat_ws(' ', dbid, userid, queryid, {top_level}) AS key, queryid IS NULL AS is_hidden, \
+        "SELECT format('%I %I %s %s', datname, rolname, queryid, {top_level}) AS key, \
+           queryid IS NULL AS is_hidden, \
            datname::text AS database, rolname::text AS role, rolsuper OR rolreplication AS is_administrators, \
            NOT {top_level} AS is_nested, CASE WHEN queryid IS NOT NULL THEN query END AS query, calls::float8, \
            rows::float8, ({buffers})::float8 AS buffers, ({ms})::float8 AS ms, ({jit_ms})::float8 AS jit_ms \
@@ -177,10 +179,14 @@ fn entries(function: &str, columns: &[&str]) -> String {
 
 fn statement_of(row: &Row, session: &Session) -> Option<Statement> {
     let text: &str = row.get::<_, Option<&str>>("query")?;
-    let all = match session.version().needs_pglogical() {
+    let mut all = match session.version().needs_pglogical() {
         true => tokens::read(&statement::with_numbered_parameters(text)),
         false => tokens::read(text),
     };
+    // Such a server has accepted it, so the constant was a string.
+    if session.version().has(Feature::SeparatedNumbers) {
+        tokens::separate_parameters(&mut all);
+    }
     let first = tokens::statements(&all).next().filter(|tokens| !statement::is_pgleaps(tokens))?;
     Some(Statement {
         is_nested: row.get("is_nested"),

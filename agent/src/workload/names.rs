@@ -33,11 +33,12 @@ pub(super) async fn changed_defaults(node: &Node, other: &Vocabulary) -> Result<
     let changed = |row: &Row| {
         let name: &str = row.get(0);
         let own: &str = row.get(1);
+        let shown = if own.is_empty() { "''" } else { own };
         other
             .defaults
             .get(name)
             .filter(|former| *former != own)
-            .map(|former| format!("{name}: {former} -> {own}"))
+            .map(|former| format!("{name}: {former} -> {shown}"))
     };
     Ok(rows.with_context(|| "could not read the defaults")?.iter().filter_map(changed).collect())
 }

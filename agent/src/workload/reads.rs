@@ -25,7 +25,8 @@ const BEGIN: &str = "BEGIN; SET LOCAL session_replication_role = replica; SET LO
 const FUNCTIONS: &str = "SELECT oid::regprocedure::text FROM pg_proc \
     WHERE pronamespace = to_regnamespace($1) AND proname ~ '^run_as_[0-9a-f]{10}$'";
 const IS_REPLAYED: &str = "SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= $1::text::pg_lsn";
-const IS_APPLIED: &str = "SELECT NOT EXISTS (SELECT FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid \
+const IS_APPLIED: &str = "SELECT NOT EXISTS (SELECT FROM pg_replication_slots \
+    JOIN pg_stat_replication ON pid = active_pid \
     WHERE slot_type = 'logical' AND slot_name ~ '^pgleap_' AND replay_lsn < $1::text::pg_lsn)";
 const PLANNER_SETTINGS: &str =
     "SELECT name FROM pg_settings WHERE name ~ '^enable_' AND setting = 'on' ORDER BY 1";
@@ -200,7 +201,9 @@ impl Runner<'_> {
         let answer = ask(Probe::run(summary).with_setting("extra_float_digits", "-5")).await?;
         let (rows, digest) = answer.output.split_once(' ').unwrap_or_default();
         found.rows = rows.parse().ok().filter(|_| comparable != Comparable::Nothing);
-        found.digest = (comparable == Comparable::Rows).then(|| digest.to_owned());
+        let is_whole =
+            matches!((comparable, found.rows), (Comparable::RowsBelow(limit), Some(rows)) if rows < limit);
+        found.digest = is_whole.then(|| digest.to_owned());
         found.failure = answer.failure;
         if found.failure.is_none() {
             let measured = ask(analyzed()).await?;

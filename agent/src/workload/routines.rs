@@ -9,7 +9,7 @@ use pgleap_system::error::{Result, WithContext};
 use pgleap_workload::plpgsql::{self, Part, Scope};
 use pgleap_workload::statement::{digest, normalized};
 use pgleap_workload::tokens::{self, Token};
-use pgleap_workload::{names, parameters};
+use pgleap_workload::{names, parameters, report};
 use tokio_postgres::Row;
 
 use super::probe::{Actor, Answer, Probe, Prober};
@@ -118,7 +118,7 @@ impl Planned<'_> {
         });
         Some(PartFailure {
             key: self.key.clone(),
-            text: text.unwrap_or_default(),
+            text: report::shortened(&text.unwrap_or_default()),
             failure: Some(failure),
             view: self.view.to_owned(),
         })

@@ -28,7 +28,7 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 
 /// An idle session still shows its last statement, so quick ones are seen too. A text that fills its buffer was cut.
 const ACTIVITY: &str = "SELECT datname::text, usename::text, query FROM pg_stat_activity \
-    WHERE backend_type = 'client backend' AND application_name !~ '^pgleap' AND datname IS NOT NULL \
+    WHERE backend_type = 'client backend' AND application_name !~ '^pgleap(_|$)' AND datname IS NOT NULL \
       AND usename IS NOT NULL AND octet_length(query) < $1";
 const QUERY_BYTES: &str = "SELECT setting::int - 4 FROM pg_settings WHERE name = 'track_activity_query_size'";
 

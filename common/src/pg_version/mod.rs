@@ -163,6 +163,7 @@ features! {
         EscapedChars: "The type `\"char\"` reads and writes a byte above 127 as an octal escape.",
         ParameterPrivileges: "`GRANT … ON PARAMETER`.",
         RestrictedPublicSchema: "Only the database owner can create objects in the schema `public`.",
+        SeparatedNumbers: "A number or parameter must not touch the next word.",
         SubscriptionStatistics: "`pg_stat_subscription_stats`.",
     }
     16: {

@@ -63,7 +63,8 @@ impl Report {
             }))
         };
         let results =
-            [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM, PROBLEM_ENDED][..], &observations::VERBS].concat();
+            [&[CONSENT, DRY_RUN, VALIDATED, PROBLEM, PROBLEM_ENDED, APPLICATION][..], &observations::VERBS]
+                .concat();
         let commands = entries.iter().filter(|entry| !results.contains(&entry.note.verb.as_str()));
         let accepts = |event: &Event| event.kind == "abandoned" || !event.accepted.is_empty();
 

@@ -114,7 +114,7 @@ fn each_check_has_a_code() {
 }
 
 /// No step fails because of what these checks find.
-const INFORMATIONAL_CHECKS: [&str; 31] = [
+const INFORMATIONAL_CHECKS: [&str; 33] = [
     "apply-privileges",
     "archiving",
     "authentication",
@@ -141,7 +141,9 @@ const INFORMATIONAL_CHECKS: [&str; 31] = [
     "remote-limits",
     "replica-triggers",
     "restrictions",
+    "role-administration",
     "sequences",
+    "statements",
     "synchronous",
     "throughput",
     "unlogged-tables",

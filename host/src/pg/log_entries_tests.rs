@@ -60,7 +60,7 @@ fn csv_and_json_give_the_same_entry() {
     );
     let entries = parse(&text, Format::Csv);
     assert_eq!(entries.len(), 2, "{entries:?}");
-    assert_eq!(entries[0].parts, [("LOG".to_owned(), "all \"well\", so far".to_owned())]);
+    assert_eq!(entries[0].parts, [("LOG".to_owned(), "all \"well\",\nso far".to_owned())]);
     let expected = ["ERROR: relation \"shop.coupon\" lacks it".to_owned(), format!("CONTEXT: {CONTEXT}")];
     assert_eq!(failure(&entries).lines(), expected);
     assert_eq!(failure(&entries).sqlstate, "42703");

@@ -110,7 +110,7 @@ fn about<'r>(review: &'r Review, start: &str, kind: Kind) -> Result<&'r Concern>
 fn expect(review: &Review, statements: &[(&str, Kind)], objects: &[&str]) -> Result<()> {
     let mut expected = BTreeSet::from_iter(objects.iter().copied());
     for (text, kind) in statements {
-        expected.insert(&about(review, &text[..24], *kind)?.id);
+        expected.insert(&about(review, &text[..19], *kind)?.id);
     }
     let found =
         BTreeSet::from_iter(review.findings.iter().filter(|one| !one.is_tools).map(|one| one.id.as_str()));
@@ -144,10 +144,14 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
     ensure!(!ran.text().contains("canary"), "{}", ran.text());
 
     scenario.prepare_for_switchover().await?;
-    let (_, review) = statements(&scenario, &[]).await?;
+    let (reply, review) = statements(&scenario, &[]).await?;
     expect(&review, &BREAKING, &OBJECTS)?;
     let coverage = review.coverage.unwrap_or_default();
-    ensure!(coverage.evaluated == coverage.statements && coverage.evaluated > 16, "{coverage:?}");
+    ensure!(
+        coverage.evaluated == coverage.statements && coverage.evaluated > 16,
+        "{:#?}",
+        Vec::from_iter(reply.statements.iter().filter(|one| !one.problem.is_empty()))
+    );
 
     // What was collected outlasts a reset, until the operator discards it.
     scenario.fleet.old.nodes[1].execute("shop", "SELECT pg_stat_statements_reset()").await?;
@@ -158,9 +162,9 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
     statements(&scenario, &["--from", &file.to_string_lossy(), "--database", "shop", "--role", APP]).await?;
 
     // A fix removes the findings of the object, and of all that use it.
-    let fixes = "ALTER TABLE breaks.change RENAME system_user TO author; ALTER FUNCTION array_sort RENAME TO distinct_sort; \
+    let fixes = "ALTER TABLE breaks.change RENAME \"system_user\" TO author; ALTER FUNCTION public.array_sort RENAME TO distinct_sort; \
         DROP MATERIALIZED VIEW breaks.shards; ALTER FUNCTION breaks.percent SET search_path = public; \
-        DROP FUNCTION json_value, breaks.describe, breaks.of_superuser";
+        DROP FUNCTION \"json_value\", breaks.describe, breaks.of_superuser";
     old.execute("shop", fixes).await?;
     scenario.drain(Side::Old).await?;
     let (_, review) = statements(&scenario, &[]).await?;
@@ -260,7 +264,7 @@ async fn regressions_are_found_in_traffic_and_with_real_values() -> Result<()> {
     let schema = format!(
         "CREATE EXTENSION pg_stat_statements; CREATE SCHEMA s; {} \
          CREATE TABLE s.bloated (n int PRIMARY KEY) WITH (autovacuum_enabled = off); INSERT INTO s.bloated VALUES (1); \
-         CREATE FUNCTION array_sort(anyarray) RETURNS anyarray LANGUAGE sql IMMUTABLE AS 'SELECT ARRAY(SELECT DISTINCT unnest($1))'; \
+         CREATE FUNCTION array_sort(anyarray) RETURNS anyarray LANGUAGE sql IMMUTABLE AS 'SELECT ARRAY(SELECT DISTINCT unnest($1) ORDER BY 1)'; \
          CREATE INDEX ON s.hidden (array_sort(ARRAY[n])); ALTER INDEX s.far_n SET TABLESPACE \"{TABLESPACE}\"; \
          CREATE FUNCTION s.shout() RETURNS int STABLE LANGUAGE plpgsql AS \
            'BEGIN RAISE LOG ''acted for %'', current_setting(''application_name''); PERFORM pg_try_advisory_lock(1); RETURN 1; END'; \
@@ -315,7 +319,12 @@ async fn regressions_are_found_in_traffic_and_with_real_values() -> Result<()> {
     }
     let (_, review) = statements(&scenario, &["--sample", "40s"]).await?;
     let sampled = Review {
-        findings: review.findings.iter().filter(|one| one.seen_seconds_ago.is_none()).cloned().collect(),
+        findings: review
+            .findings
+            .iter()
+            .filter(|one| one.after.concat().contains("with sampled values"))
+            .cloned()
+            .collect(),
         ..review.clone()
     };
     for (read, remedy) in READS.iter().zip(["", "ANALYZE", "enable_seqscan", "", ""]) {
@@ -334,7 +343,7 @@ async fn regressions_are_found_in_traffic_and_with_real_values() -> Result<()> {
     let log = std::fs::read_to_string(
         scenario.fleet.base.join("log").join(format!("postgres-{}.log", scenario.fleet.old.nodes[1].name)),
     )?;
-    ensure!(log.contains("acted for") && !log.contains("acted for pgleap"), "{log}");
+    ensure!(log.matches("acted for").count() == 1, "{log}");
     scenario.fleet.passed();
     Ok(())
 }

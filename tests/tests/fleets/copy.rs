@@ -157,6 +157,11 @@ async fn from_15_to_18_resumes_and_removes_bloat() -> Result<()> {
     scenario.leader(Side::New).kill().await?;
     scenario.fleet.pgleap_ok(&["throttle", "ledger", "off"]).await?;
     scenario.fleet.wait_done(LIMIT).await?;
+    // That name would block the switchover.
+    scenario
+        .leader(Side::Old)
+        .execute("shop", "ALTER TABLE renamed RENAME \"system_user\" TO author")
+        .await?;
     let logs = scenario.fleet.pgleap_ok(&["logs", "ledger"]).await?;
     ensure!(logs.contains("on node o2") && logs.matches("ranges of shop.bloated").count() >= 2, "{logs}");
     let settings = "SELECT string_agg(current_setting(name), ' ') FROM unnest('{wal_segment_size,wal_level,checkpoint_timeout}'::text[]) AS name";

@@ -11,7 +11,7 @@ CREATE TABLE traps (id int PRIMARY KEY, list watched[] DEFAULT '{1}', folded boo
 CREATE EXTENSION hstore;
 CREATE TYPE mood AS ENUM ('calm', 'it''s \ ☃');
 CREATE TABLE events (id serial PRIMARY KEY, mood mood DEFAULT 'it''s \ ☃', tags hstore DEFAULT 'a => 1');
-CREATE TABLE parts (id int REFERENCES events, "system_user" text) PARTITION BY RANGE (id);
+CREATE TABLE parts (id int REFERENCES events, "json_exists" text) PARTITION BY RANGE (id);
 CREATE TABLE low PARTITION OF parts FOR VALUES FROM (1) TO (50);
 CREATE TABLE rest PARTITION OF parts DEFAULT;
 CREATE FUNCTION add_part() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

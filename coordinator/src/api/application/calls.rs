@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use pgleap_core::plan::OnHost;
 use pgleap_proto::Diagnostic;
+use pgleap_proto::caller::Meant;
 use pgleap_proto::node::Node;
 use pgleap_proto::workload::{CollectRequest, Trial, TrialRequest, TrialResult, Workload};
 use pgleap_workload::statement::in_parts;
@@ -26,8 +27,16 @@ impl Api {
         limit: Duration,
         call: impl FnOnce(AgentCalls) -> F,
     ) -> Result<T, Diagnostic> {
+        // A call that changes something has to name the agent that the log knows.
+        let meant = self.raft.latest().state.agents.get(&at.host).map(Meant::from);
+        let client = async {
+            match &meant {
+                Some(meant) => self.agents.client_meaning(&at.host, &at.agent, meant).await,
+                None => self.agents.client(&at.host, &at.agent).await,
+            }
+        };
         let called = async {
-            let client = self.agents.client(&at.host, &at.agent).await.map_err(|error| error.diagnostic())?;
+            let client = client.await.map_err(|error| error.diagnostic())?;
             call(client).await.map_err(|status| status_diagnostic(&status))
         };
         let result = tokio::time::timeout(limit, called).await;

@@ -10,7 +10,7 @@ use pgleap_proto::bounds::MAX_SAMPLE_SECONDS;
 use pgleap_proto::fleet::{CompareStatementsReply, CompareStatementsRequest, StatementComparison};
 use pgleap_proto::workload::{Outcome, RunSqlRequest, Statement, Work};
 use pgleap_workload::plan::is_more_expensive;
-use pgleap_workload::{report, statement, tokens};
+use pgleap_workload::{statement, tokens};
 use tonic::Status;
 
 use super::review::{Reviewed, Wish, databases};
@@ -90,17 +90,9 @@ impl Api {
             let budget = Duration::from_secs(sample_seconds.into());
             let sampled =
                 Box::pin(self.compare_reads(operation, topology, budget, &workload.statements)).await?;
-            let memory = self.reviews.of(operation);
-            let review = &mut reviewed.review;
-            let mut kept = memory.kept();
-            review.findings.retain(|one| !kept.sampled.contains(one));
-            review.findings.extend(sampled.findings.iter().cloned());
-            review.coverage.get_or_insert_default().reads = sampled.compared;
-            review.gaps.extend(sampled.gaps);
-            report::sort(&mut review.findings);
-            kept.sampled = sampled.findings;
-            kept.reads = sampled.compared;
-            memory.publish(review);
+            self.reviews.of(operation).kept().sampled = sampled;
+            let again = Wish { top, is_background: true, ..Wish::default() };
+            reviewed = Box::pin(self.review(operation, topology, again)).await?;
         }
         self.record_review(operation, &reviewed.review).await;
         Ok(CompareStatementsReply {

@@ -37,12 +37,18 @@ pub(super) struct Kept {
     pub source: TrialResult,
     /// Those with findings, in case their node becomes unreachable.
     pub suspects: Vec<Statement>,
-    /// The findings of the latest reads with real values.
-    pub sampled: Vec<Concern>,
-    /// How many statements those compared.
-    pub reads: u32,
+    pub sampled: Sampled,
     /// The findings that the report has.
     pub recorded: Option<Vec<String>>,
+}
+
+/// What the latest reads with real values have shown.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Sampled {
+    pub findings: Vec<Concern>,
+    /// Statements that ran on both clusters.
+    pub compared: u32,
+    pub gaps: Vec<String>,
 }
 
 impl Reviews {

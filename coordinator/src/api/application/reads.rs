@@ -18,6 +18,7 @@ use pgleap_proto::workload::{
 use pgleap_workload::reads::{Round, helpful_settings, is_restored, share};
 use tokio::time::Instant;
 
+use super::memory::Sampled;
 use super::review::databases;
 use crate::api::Api;
 use crate::driver::{AgentCalls, greet, wait_until_applied};
@@ -28,15 +29,6 @@ const MAX_SAMPLING: Duration = Duration::from_secs(10);
 const MAX_EXECUTION: Duration = Duration::from_secs(10);
 /// What a call may take beyond its share.
 const CALL_MARGIN: Duration = Duration::from_secs(120);
-
-/// What the reads have shown.
-#[derive(Debug, Default)]
-pub(super) struct Sampled {
-    pub findings: Vec<Concern>,
-    /// Statements that ran on both clusters.
-    pub compared: u32,
-    pub gaps: Vec<String>,
-}
 
 /// By the sample's id.
 type Measurements = BTreeMap<String, Measurement>;

@@ -97,23 +97,20 @@ impl Api {
             review.findings.retain(|one| is_in(&first, one));
         }
 
-        let is_regression = |one: &Concern| {
-            one.kind() == Kind::MoreExpensive && regressions.iter().any(|other| other.id == one.id)
-        };
-        review.findings.retain(|one| !is_regression(one));
         let plans = if writer == Side::Old { [&source, &target] } else { [&target, &source] };
-        review.findings.extend(regressions.into_iter().map(|one| with_plans(one, plans)));
+        regressions.into_iter().for_each(|one| report::add(&mut review.findings, with_plans(one, plans)));
         review.gaps = old.gaps.union(&new.gaps).cloned().collect();
         let mut kept = memory.kept();
         let suspects: HashSet<&String> = review.findings.iter().map(|one| &one.id).collect();
         kept.suspects = statements.iter().filter(|one| suspects.contains(&one.id)).cloned().collect();
         kept.source = TrialResult { routines: Vec::new(), ..source.clone() };
         kept.source.statements.retain(|id, _| !suspects.contains(id));
-        review.findings.extend(kept.sampled.iter().cloned());
+        kept.sampled.findings.iter().for_each(|one| report::add(&mut review.findings, one.clone()));
+        review.gaps.extend(kept.sampled.gaps.iter().cloned());
         report::sort(&mut review.findings);
         let coverage = review.coverage.get_or_insert_default();
         coverage.in_traffic = in_traffic;
-        coverage.reads = kept.reads;
+        coverage.reads = kept.sampled.compared;
         memory.publish(&review);
         Ok(Reviewed { review, old: old.workload, new: new.workload, source, target })
     }

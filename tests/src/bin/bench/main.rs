@@ -1,5 +1,6 @@
 //! The benchmarks on real fleets. The arguments select the parts; `docs/benchmarks.md` describes the methods.
 
+mod application;
 mod backlog;
 mod copy;
 mod endurance;
@@ -21,7 +22,7 @@ use pgleap_tests::{benchmark, busy, switching};
 
 use crate::upgrade::Part;
 
-const USAGE: &str = "expected upgrade, pause, secrets, large, reads, cached, prewarm, copy, idle, endurance or scale [ROW]...";
+const USAGE: &str = "expected upgrade, pause, secrets, large, reads, cached, prewarm, copy, application, idle, endurance or scale [ROW]...";
 const TABLE_ROWS: u32 = 100_000;
 const READ_DELAY: Duration = Duration::from_millis(1);
 
@@ -42,6 +43,7 @@ async fn main() -> ExitCode {
                 "prewarm" => prewarm::run().await?,
                 "copy" => copy::run().await?,
                 "endurance" => endurance::run().await?,
+                "application" => application::run().await?,
                 "idle" => idle::run().await?,
                 _ => bail!(USAGE),
             }
