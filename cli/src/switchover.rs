@@ -53,6 +53,7 @@ pub struct Switchover {
     /// apply-privileges, apply-privileges:ROLE: the subscriber would run code with other owners' privileges.
     ///
     /// statements, statements:ID: statements, functions or names would fail or mean something else on the target.
+    ///
     /// differing-rows: a validation found tables that differ.
     ///
     /// unvalidated: a minor release can lose changes, and no validation has ended within the last hour.
