@@ -62,7 +62,7 @@ const CLUSTER: [(&str, &str); 11] = [
 const DATABASE: [(&str, &str); 7] = [
     ("publications", "SELECT * FROM pg_publication ORDER BY oid"),
     ("published tables", "SELECT * FROM pg_publication_rel ORDER BY oid"),
-    ("subscriptions", "SELECT * FROM pg_subscription ORDER BY oid"),
+    ("subscriptions", "SELECT * FROM pg_catalog.pg_subscription ORDER BY oid"),
     ("extensions", "SELECT * FROM pg_extension ORDER BY oid"),
     ("comments", "SELECT * FROM pg_description WHERE objoid >= 16384 ORDER BY 1, 2, 3"),
     ("event triggers", "SELECT * FROM pg_event_trigger ORDER BY oid"),
