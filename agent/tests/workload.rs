@@ -68,3 +68,18 @@ async fn users_code_gains_nothing_and_nothing_is_executed() {
         result.statements.values().filter_map(|outcome| outcome.failure.as_ref()).map(is_undecided);
     assert_eq!(Vec::from_iter(undecided), [true]);
 }
+
+/// Only a superuser may read this setting.
+#[tokio::test]
+async fn a_superusers_statements_are_tried_without_its_privileges() {
+    let cluster = Cluster::start("n1", 15, &binaries(15), "");
+    cluster.sql("postgres", SCHEMA);
+    let statements = ["SHOW data_directory", "SELECT a FROM mallory.t"]
+        .map(|text| statement::of("postgres", &cluster.node.superuser, &tokens::read(text)));
+    let attempts = statements.clone().map(|one| Attempt { statement: Some(one), ..Attempt::default() });
+    let trial = Trial { statements: attempts.into(), ..Trial::default() };
+    let result = trial::run(&cluster.node, &trial).await.unwrap();
+    let states =
+        statements.map(|one| result.statements[&one.id].failure.clone().map(|failure| failure.sqlstate));
+    assert_eq!(states, [Some("42501".to_owned()), None]);
+}

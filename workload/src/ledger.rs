@@ -12,7 +12,7 @@ use crate::tokens::read;
 
 /// A window ends when it has this many calls.
 pub const WINDOW_CALLS: f64 = 30.0;
-/// Beyond this, the statements with the fewest calls go. An application that names a temporary table anew each time has no
+/// Beyond this, the statements with the fewest calls go. An application that gives each temporary table a new name has no
 /// end of them.
 pub const MAX_STATEMENTS: usize = 50_000;
 const MAX_ERRORS: usize = 1_000;

@@ -18,7 +18,7 @@ pub(super) async fn vocabulary(node: &Node) -> Result<Vocabulary> {
     let session = sql::connect_any(node).await?;
     let context = || "could not read what the server has built in";
     let row = session.query_one(BUILT_IN, &[]).await.with_context(context)?;
-    // The agent's own value would hide whether somebody has set it.
+    // The agent's own value would hide whether it is set.
     if session.version().has(Feature::Jit) {
         session.batch_execute("RESET jit").await.with_context(context)?;
     }

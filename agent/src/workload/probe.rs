@@ -59,7 +59,7 @@ const STAND_IN: &str = "DECLARE name regnamespace; BEGIN \
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Actor {
     Role(String),
-    /// Stands in for the callers of a superuser's function, who need not be superusers.
+    /// Stands in for a superuser, so that preparing its statements and functions gives users' code no privilege.
     Anybody,
 }
 
@@ -162,6 +162,14 @@ impl<'a> Prober<'a> {
 
     pub fn version(&self) -> PgVersion {
         self.session.version()
+    }
+
+    /// Whether this session would act with a superuser's privileges as that role.
+    pub async fn is_superuser(&self, role: &str) -> Result<bool> {
+        let query =
+            "SELECT FROM pg_roles WHERE rolname::text = $1 AND rolsuper AND pg_has_role(oid, 'USAGE')";
+        let rows = self.session.query_typed(query, &[(&role, Type::TEXT)]).await;
+        Ok(!rows.with_context(|| "could not read the attributes of a role")?.is_empty())
     }
 
     /// Each as `name=value`.

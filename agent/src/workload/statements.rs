@@ -15,7 +15,8 @@ fn prepare(query: &Query, types: &[String]) -> Probe {
 
 /// The outcomes, in the order of the attempts.
 pub(super) async fn try_all(prober: &Prober<'_>, role: &str, attempts: &[&Attempt]) -> Result<Vec<Outcome>> {
-    let actor = Actor::Role(role.to_owned());
+    // A superuser's statement may name a table to which its owner has attached code since.
+    let actor = if prober.is_superuser(role).await? { Actor::Anybody } else { Actor::Role(role.to_owned()) };
     let settings = prober.settings(role).await?;
     let questions = Vec::from_iter(attempts.iter().map(|one| question(&one.statement.as_ref()?.text)));
     let probes = questions.iter().zip(attempts).map(|(question, attempt)| match question {
@@ -55,7 +56,7 @@ pub(super) async fn try_all(prober: &Prober<'_>, role: &str, attempts: &[&Attemp
             let text = query.with_unknown_values(&outcomes[at].parameter_types);
             // Each alone, because planning runs users' functions, which may take any time.
             let explain = Probe::run(format!("EXPLAIN (FORMAT JSON, VERBOSE) {text}"));
-            let answer = prober.ask_once(&actor, &settings, &[&explain]).await?.pop();
+            let answer = prober.ask_once(&Actor::Role(role.to_owned()), &settings, &[&explain]).await?.pop();
             outcomes[at].plan = answer.filter(|one| one.failure.is_none()).map(|one| plan::read(&one.json()));
         }
     }
