@@ -93,7 +93,7 @@ END $$;"#;
 /// The tables of one application, [`TABLES`] of them.
 const SCHEMA: &str = r#"
 CREATE TABLE users (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, login text NOT NULL, email public.email, home public.address,
-    "user" text, "order" int, "select" boolean, json text, "system_user" text, "Group" text DEFAULT 'it''s mine',
+    "user" text, "order" int, "select" boolean, json text, "json_table" text, "Group" text DEFAULT 'it''s mine',
     searched tsvector GENERATED ALWAYS AS (to_tsvector('simple', coalesce(login, ''))) STORED);
 CREATE UNIQUE INDEX ON users (lower(login));
 CREATE INDEX ON users USING gin (searched);
@@ -132,7 +132,7 @@ CREATE VIEW open_orders AS SELECT o.*, u."user" FROM orders o JOIN users u ON u.
 CREATE MATERIALIZED VIEW sold AS SELECT day, sum(price) AS price FROM orders GROUP BY day;"#;
 
 const WRITE: &str = r#"
-INSERT INTO users (login, email, home, "user", "order", "select", json, "system_user")
+INSERT INTO users (login, email, home, "user", "order", "select", json, "json_table")
     SELECT 'u' || n || '-' || clock_timestamp(), 'u@example.com', ROW ('Main ' || n, '0' || n, point(n, 1))::public.address, 'x', n, n > 1, '{}', 'me' FROM generate_series(1, 3) n;
 INSERT INTO orders (day, buyer, state, price)
     SELECT '2024-07-01'::date + n * 365, (SELECT max(id) FROM users), 'it''s open', n * 100 FROM generate_series(0, 3) n;
