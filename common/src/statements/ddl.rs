@@ -17,7 +17,7 @@ use crate::pg_version::PgVersion;
 use crate::quote::{ident, literal};
 
 /// The version of the SQL that pgleap installs. Every change of it needs a new one; `docs/design/ddl.md` has the rules.
-pub const VERSION: i32 = 26;
+pub const VERSION: i32 = 27;
 
 /// The size up to which rows are sent with a statement, and an index is built within replication.
 const MAX_INLINE_BYTES: u64 = 1 << 30;
@@ -184,6 +184,8 @@ fn fill(script: &str, schema: &str, subscriptions: [&str; 2]) -> String {
         ("applied_code", APPLIED_CODE.trim_end().to_owned()),
         ("mute_event_triggers", super::event_triggers::mute_if(IS_INSTALLED)),
         ("settings", SETTINGS.to_owned()),
+        // Otherwise their statements would count as the application's.
+        ("trigger_settings", format!("{SETTINGS} SET pg_stat_statements.track = none")),
         ("portable", PORTABLE.to_owned()),
         ("replayed_settings", replayed_settings),
         ("start_tags", START_TAGS.to_owned()),

@@ -121,7 +121,9 @@ fn describe(follower: Follower<'_>, code: Code, condition: &Condition) -> (Strin
         ),
         Code::DdlNotReplicated => (
             format!("{what} ran on the {writer} cluster but not on {name}: {cause}"),
-            if id.is_empty() {
+            if condition.severity() == Severity::Notice {
+                "This blocks neither a switchover nor a rollback.".into()
+            } else if id.is_empty() {
                 format!(
                     "Fix the cause, make the same change on {name} after {WRITABLE}, or undo it on the {writer} \
                      cluster. The agent checks again within seconds."

@@ -7,6 +7,7 @@
 //! | 17 has one more privilege | `SELECT` | `MAINTAIN, SELECT` |
 //! | a restore moves the cast of an array to its elements | `(ARRAY[a, b])::text[]` | `ARRAY[(a)::text, (b)::text]` |
 //! | 11 prints floats with fixed precision | `'0.100000001'::real` | `'0.1'::real` |
+//! | an earlier major lacks some of the planner's settings | a function with `SET enable_memoize TO 'off'` | without it |
 //! | a restore flattens `AND` and `OR` | `((a AND b) AND c)` | `(a AND b AND c)` |
 //!
 //! What this module removes still counts when a definition is compared with an earlier one on the same
@@ -59,13 +60,40 @@ impl Token {
     }
 }
 
+/// How the names begin of the settings that choose a plan, and that some supported versions lack.
+const PLANNER_SETTINGS: [&str; 6] = [
+    "enable_",
+    "jit",
+    "plan_cache_mode",
+    "hash_mem_multiplier",
+    "recursive_worktable_factor",
+    "parallel_leader_",
+];
+
+/// A function's definition has each setting on a line of its own, before the body.
+fn without_planner_settings(text: &str) -> String {
+    if !text.starts_with("CREATE OR REPLACE ") {
+        return text.to_owned();
+    }
+    let is_planners = |line: &str| {
+        let name = line.strip_prefix(" SET ").and_then(|rest| rest.split(' ').next());
+        name.is_some_and(|name| {
+            !name.contains('.') && PLANNER_SETTINGS.iter().any(|start| name.starts_with(start))
+        })
+    };
+    let mut lines = text.split_inclusive('\n').enumerate().peekable();
+    let head = std::iter::from_fn(|| lines.next_if(|(at, line)| *at == 0 || line.starts_with(' ')));
+    let head = String::from_iter(head.map(|(_, line)| line).filter(|line| !is_planners(line)));
+    head + &String::from_iter(lines.map(|(_, line)| line))
+}
+
 /// The text without the differences in the table above.
 pub(super) fn normal(aspect: &str, text: &str) -> String {
     if aspect == super::queries::GRANTS {
         let privileges = text.split(", ").filter(|privilege| !privilege.starts_with("MAINTAIN"));
         return privileges.collect::<Vec<_>>().join(", ");
     }
-    let mut tokens = tokens(text);
+    let mut tokens = tokens(&without_planner_settings(text));
     if text.starts_with("AS\n") || text.starts_with("CREATE RULE") || text.contains("BEGIN ATOMIC") {
         // A table or alias also occurs on its own, in FROM. A schema does not, and stays.
         let alone = (0..tokens.len()).filter(|at| !is_qualifier(&tokens, *at));
@@ -278,6 +306,10 @@ mod tests {
                 "((s)::text = ANY (ARRAY[('a,'::character varying)::text, (NULL::character varying)::text]))",
             ),
             (
+                "CREATE OR REPLACE f()\n SET enable_memoize TO 'off'\nAS $$ $$",
+                "CREATE OR REPLACE f()\nAS $$ $$",
+            ),
+            (
                 "(ARRAY[f(a, b), (c + 1)])::numeric(5,2)[]",
                 "ARRAY[(f(a, b))::numeric(5,2), ((c + 1))::numeric(5,2)]",
             ),
@@ -302,6 +334,8 @@ mod tests {
             ("(ARRAY['a', 'b'])::text[]", "ARRAY[('a')::text, ('c')::text]"),
             ("REFERENCES one.t(id)", "REFERENCES other.t(id)"),
             ("AS\n SELECT t.a FROM one.t;", "AS\n SELECT a FROM other.t;"),
+            ("CREATE OR REPLACE f()\n SET search_path TO 'a'\nAS $$ $$", "CREATE OR REPLACE f()\nAS $$ $$"),
+            ("CREATE OR REPLACE f()\nAS $$\n SET jit TO off;\n$$", "CREATE OR REPLACE f()\nAS $$\n$$"),
             ("WHEN ((new.a > 1))", "WHEN ((old.a > 1))"),
         ] {
             assert_ne!(normal("", one), normal("", other));

@@ -19,6 +19,7 @@ const SUBSTITUTES: &[(&str, &str)] = &[
     ("SET pgleap.local = 'off'", "SET geqo_seed = 0.70002"),
     ("SET pgleap.applying = 'on'", "SET geqo_selection_bias = 1.99997"),
     (" SET lc_messages = 'C'", ""),
+    ("{trigger_settings}", "{settings}"),
     ("FOR UPDATE OF pg_proc", ""),
     ("FOR UPDATE OF pg_constraint", ""),
     (" pg_authid", " pg_roles"),

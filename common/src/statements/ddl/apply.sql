@@ -136,6 +136,17 @@ BEGIN
       FROM jsonb_array_elements(entry.facts -> 'extensions') AS e
     );
   END IF;
+  -- An earlier version has nothing that such a parameter would control.
+  IF entry.tag ~ '^(CREATE|ALTER) (FUNCTION|PROCEDURE|ROUTINE)$'
+    AND (entry.facts ->> 'version')::int / 10000 > {schema}.major()
+  THEN
+    alternative := {schema}.without_unknown_settings(statement,
+      entry.settings ->> 'standard_conforming_strings' IS DISTINCT FROM 'off');
+    IF alternative IS NOT NULL THEN
+      statement := alternative;
+      entry.facts := entry.facts || '{"unverified": true}';
+    END IF;
+  END IF;
   PERFORM {schema}.replay_with_privileges(entry, statement);
 EXCEPTION WHEN OTHERS THEN
   IF {schema}.is_transient(SQLSTATE)
@@ -156,7 +167,7 @@ END $$;
 
 -- The trigger of table ddl, which fires only for apply workers and `replay_missed`.
 CREATE OR REPLACE FUNCTION {schema}.apply()
-RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET check_function_bodies = off
+RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET check_function_bodies = off
 SET pgleap.applying = 'on' AS $$
 DECLARE
   -- Going on without one of these would lose or change rows.

@@ -253,7 +253,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION {schema}.after_ddl()
-RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET lc_messages = 'C' AS $$
 DECLARE
   role name := current_setting('pgleap.role');
   settings jsonb;
@@ -316,7 +316,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION {schema}.before_ddl()
-RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET lc_messages = 'C' AS $$
 DECLARE
   role name := current_setting('pgleap.role');
   settings jsonb := jsonb_strip_nulls(current_setting('pgleap.caller_settings')::jsonb);
@@ -380,7 +380,7 @@ END $$;
 
 -- `keys` says of each dropped object whether the statement named it. Of the others, only those with data count.
 CREATE FUNCTION {schema}.note_dropped()
-RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET lc_messages = 'C' AS $$
 DECLARE context text;
 BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;
@@ -405,7 +405,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION {schema}.note_rewritten()
-RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET lc_messages = 'C' AS $$
+RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET lc_messages = 'C' AS $$
 DECLARE context text;
 BEGIN
   IF {schema}.is_internal(TG_TAG) THEN RETURN; END IF;

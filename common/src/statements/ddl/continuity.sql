@@ -147,7 +147,8 @@ CREATE FUNCTION {schema}.is_of_updated_extension(of_table oid) RETURNS boolean L
 $$;
 
 -- The publisher counts its heartbeats, so a skipped or repeated one shows.
-CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.note_missed_heartbeat() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER {trigger_settings} AS $$
 DECLARE
   reason text := format('heartbeat %s arrived after heartbeat %s', NEW.mark, OLD.mark);
   -- That row is updated last, so it is still the previous heartbeat's.

@@ -3,7 +3,7 @@
 -- PostgreSQL leaves partitioned and unlogged tables out of a replicated TRUNCATE. The subscriber would refuse to
 -- truncate a table that one of them references. So an internal trigger of that table announces the TRUNCATE.
 -- The triggers of row_security.sql and truncate.sql have the same function, and so the same upkeep.
-CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.announce_truncate() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} AS $$
 BEGIN
   IF TG_LEVEL = 'ROW' THEN
     PERFORM {schema}.announce_forced(TG_RELID);
@@ -91,7 +91,7 @@ BEGIN
   PERFORM {schema}.remember('suspended', coalesce({schema}.recall('suspended'), '[]') || to_jsonb(relation));
 END $$;
 
-CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.resume_triggers() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} AS $$
 BEGIN
   PERFORM {schema}.show_triggers(ARRAY(SELECT jsonb_array_elements_text({schema}.take('suspended', '[]'))::oid), true);
   PERFORM {schema}.resume_forced();

@@ -53,7 +53,7 @@ END $$;
 -- Inserts the rows as the table's owner, whose functions its domains and indexes may call. They go through a view of
 -- the superuser, so the owner needs no privilege on the table or its schema.
 CREATE FUNCTION {schema}.receive_rows()
-RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} SET pgleap.local = 'internal'
+RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} SET pgleap.local = 'internal'
 SET client_min_messages = error AS $$
 DECLARE
   relation oid := {schema}.relation(jsonb_build_array(NEW.of_schema, NEW.of_table));

@@ -21,7 +21,7 @@ END $$;
 
 -- Stops a stream before a change that needs one commit order. Only the last stream that receives an update of the
 -- marker applies it, so the marker still proves that all earlier transactions have arrived.
-CREATE FUNCTION {schema}.guard_stream() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.guard_stream() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} AS $$
 DECLARE
   stream int := (
     SELECT number FROM {schema}.streams() JOIN pg_stat_subscription ON subid = id WHERE pid = pg_backend_pid()

@@ -12,6 +12,34 @@ BEGIN
     '^((?:[^''"]|''[^'']*''|"[^"]*")*?\mEXECUTE\s+)FUNCTION\M', '\1PROCEDURE', 'i');
 END $$;
 
+-- A statement about a function, without its clauses for parameters that this version lacks, or NULL if it has none.
+-- It is empty if nothing else was to be altered.
+CREATE FUNCTION {schema}.without_unknown_settings(statement text, standard_strings boolean) RETURNS text
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+  value constant text := '(?:''_*''|"_*"|[-+]?[\w.]+)';
+  assignment constant text := format('(?:\s+TO\M|\s*=)\s*%1$s(?:\s*,\s*%1$s)*', value);
+  source record;
+  name text;
+  clause text[];
+  shorter text;
+BEGIN
+  SELECT * INTO source FROM {schema}.split(statement, standard_strings);
+  FOR name IN
+    SELECT m[1] FROM regexp_matches(source.outline, '\m(?:RE)?SET\s+(\w+_\w+|jit)\M(?!\.)', 'gi') AS m
+    WHERE current_setting(m[1], true) IS NULL
+  LOOP
+    clause := regexp_match(source.outline,
+      format('^(.*)(\mRESET\s+%1$s\M|\mSET\s+%1$s(?:%2$s|\s+FROM\s+CURRENT\M))', name, assignment), 'i');
+    CONTINUE WHEN clause IS NULL;
+    source.statement := overlay(source.statement PLACING '' FROM length(clause[1]) + 1 FOR length(clause[2]));
+    source.outline := overlay(source.outline PLACING '' FROM length(clause[1]) + 1 FOR length(clause[2]));
+    shorter := CASE WHEN source.outline ~* '^ALTER\s+\w+\s+[\w."$]+\s*(\(_*\))?\s*(RESTRICT)?\s*$' THEN ''
+      ELSE source.statement END;
+  END LOOP;
+  RETURN shorter;
+END $$;
+
 -- The columns whose NOT NULL constraint is NOT VALID, which version 18 allows. They may contain nulls.
 CREATE FUNCTION {schema}.unvalidated_not_null(relation oid) RETURNS int2[] LANGUAGE plpgsql STABLE AS $$
 BEGIN

@@ -83,7 +83,7 @@ BEGIN
 END $$;
 
 -- Waits for the commit, because migrations often add a table's key in a statement of its own.
-CREATE FUNCTION {schema}.check_keys() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+CREATE FUNCTION {schema}.check_keys() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} AS $$
 DECLARE
   tables oid[] := {schema}.logged(ARRAY(
     SELECT unnest({schema}.with_descendants(id::oid)) FROM jsonb_array_elements_text(NEW.facts -> 'check_keys') AS id));
@@ -167,7 +167,7 @@ END $$;
 
 -- A remote subscriber cannot suspend the foreign key; see obstacles.sql.
 CREATE OR REPLACE FUNCTION {schema}.announce_truncate() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER {settings} AS $$
+LANGUAGE plpgsql SECURITY DEFINER {trigger_settings} AS $$
 BEGIN
   PERFORM {schema}.refuse('TRUNCATE',
     format('%s table %s references table %s', CASE relkind WHEN 'p' THEN 'partitioned' ELSE 'unlogged' END,
