@@ -39,7 +39,7 @@ pub const MAX_REQUEST_ID_BYTES: usize = 128;
 pub const MAX_NAME_BYTES: usize = 400;
 /// A fleet file, in bytes. This is enough for thousands of clusters.
 pub const MAX_FLEET_BYTES: usize = 4 * 1024 * 1024;
-/// One value in a fleet file, in bytes. Paths may be this long.
+/// One value in a fleet file, or the arguments of a request, in bytes. Paths may be this long.
 pub const MAX_VALUE_BYTES: usize = 4096;
 /// The text of a refusal, in bytes.
 pub const MAX_REFUSAL_BYTES: usize = 24 * 1024;

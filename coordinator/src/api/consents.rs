@@ -27,7 +27,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before clients that seem to be direct are checked again: a pooler may have closed a session between
 /// two replies.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
-/// A blocker asks for clients or roles by name up to this length. All values of a request may have 400 bytes.
+/// A blocker asks for clients or roles by name up to this length.
 const MAX_NAMES_BYTES: usize = 180;
 
 impl Api {

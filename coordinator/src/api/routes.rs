@@ -26,7 +26,7 @@ pub(super) fn change(operation: &Operation, before: &FleetSpec, after: &FleetSpe
         balancers: Vec::new(),
         services: Vec::new(),
         traffic: TrafficSpec { lag: new.traffic.lag, ..cluster.traffic.clone() },
-        ..cluster.clone()
+        ..cluster.definition()
     };
     let steps = plan.routes(new, writer);
     let is_edited = plan

@@ -227,7 +227,7 @@ fn within_bounds(note: &Note, request_id: &str) -> Result<(), Status> {
     let parts = [
         ("the request id", request_id, bounds::MAX_REQUEST_ID_BYTES),
         ("the name in the request", &note.subject, bounds::MAX_NAME_BYTES),
-        ("the request", &note.detail, bounds::MAX_NAME_BYTES),
+        ("the request", &note.detail, bounds::MAX_VALUE_BYTES),
     ];
     match parts.into_iter().find(|(_, text, max)| text.len() > *max) {
         None => Ok(()),

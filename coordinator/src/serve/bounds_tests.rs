@@ -95,8 +95,8 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     refused(client.cancel(cancel).await, Code::InvalidArgument, "request id has 1048576 bytes");
     let retry = RetryRequest { name: huge.clone(), ..RetryRequest::default() };
     refused(client.retry(retry).await, Code::InvalidArgument, "is 400");
-    let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 1000], ..Default::default() };
-    refused(client.switchover(accept).await, Code::InvalidArgument, "is 400");
+    let accept = SwitchoverRequest { name: "x".into(), accept: vec!["y".into(); 2000], ..Default::default() };
+    refused(client.switchover(accept).await, Code::InvalidArgument, "is 4096");
     let fleet = |toml: String| ApplyFleetRequest { toml, source: "f".into(), request_id: String::new() };
     let large = format!("{toml}# {}", "x".repeat(bounds::MAX_FLEET_BYTES));
     refused(client.apply_fleet(fleet(large)).await, Code::InvalidArgument, "4194304");

@@ -42,10 +42,21 @@ pub fn diff(old: &FleetSpec, new: &FleetSpec) -> Vec<String> {
 }
 
 impl FleetSpec {
-    /// Whether `other` adds, removes or changes this cluster in any way, including the addresses of its
+    /// Whether `other` adds or removes this cluster, or changes its [`ClusterSpec::definition`], including the addresses of its
     /// agents. The cluster's place in the file does not matter.
     pub fn touches(&self, other: &FleetSpec, cluster: &str) -> bool {
-        self.cluster(cluster) != other.cluster(cluster)
+        self.cluster(cluster).map(ClusterSpec::definition)
+            != other.cluster(cluster).map(ClusterSpec::definition)
+    }
+}
+
+impl ClusterSpec {
+    /// All but the waivers of findings about the application, which arise during an operation.
+    #[must_use]
+    pub fn definition(&self) -> ClusterSpec {
+        let mut rest = self.clone();
+        rest.waivers.retain(|waiver| waiver.check != pgleap_workload::report::STATEMENTS);
+        rest
     }
 }
 
