@@ -169,7 +169,7 @@ $(filter-out test-quick,$(GROUPS:%=test-%)): setup
 test-agent: setup-pglogical setup-oldest-major setup-newest-major setup-pgvector
 test-upgrades: setup-metrics
 test-ci: setup-browser lint-aws
-test-application: setup-oldest-major
+test-application: setup-oldest-major setup-browser
 test-clients: setup-addresses
 test-neighbors: setup-neighbors
 test-patroni: setup-hosts setup-zookeeper setup-vip-manager

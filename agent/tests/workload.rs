@@ -76,10 +76,27 @@ async fn a_superusers_statements_are_tried_without_its_privileges() {
     cluster.sql("postgres", SCHEMA);
     let statements = ["SHOW data_directory", "SELECT a FROM mallory.t"]
         .map(|text| statement::of("postgres", &cluster.node.superuser, &tokens::read(text)));
-    let attempts = statements.clone().map(|one| Attempt { statement: Some(one), ..Attempt::default() });
+    let attempts = statements.clone().map(|one| Attempt {
+        statement: Some(one),
+        wants_plan: true,
+        ..Attempt::default()
+    });
     let trial = Trial { statements: attempts.into(), ..Trial::default() };
     let result = trial::run(&cluster.node, &trial).await.unwrap();
     let states =
         statements.map(|one| result.statements[&one.id].failure.clone().map(|failure| failure.sqlstate));
     assert_eq!(states, [Some("42501".to_owned()), None]);
+    assert!(
+        cluster.log().contains("superuser: f") && !cluster.log().contains("superuser: t"),
+        "{}",
+        cluster.log()
+    );
+
+    // Without other roles' objects, it gets its plans.
+    cluster.sql("postgres", "DROP OWNED BY mallory CASCADE");
+    let own = statement::of("postgres", &cluster.node.superuser, &tokens::read("TABLE public.kept"));
+    let attempt = Attempt { statement: Some(own.clone()), wants_plan: true, ..Attempt::default() };
+    let result =
+        trial::run(&cluster.node, &Trial { statements: vec![attempt], ..Trial::default() }).await.unwrap();
+    assert!(result.statements[&own.id].plan.is_some(), "{result:?}");
 }

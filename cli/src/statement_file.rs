@@ -18,9 +18,14 @@ pub(super) fn read(path: &Path, database: &str, role: &str) -> Result<Vec<Statem
     let bytes = std::fs::read(path).map_err(|error| text_file::unreadable(path, &error))?;
     // A log has the bytes of every client's encoding.
     let text = encoding_rs::UTF_8.decode(&bytes).0;
-    let found = statements(&text, database, role);
     let refuse = |what: &str, hint: &str| {
         Err(Diagnostic::unspecified(format!("file \"{}\" {what}", path.display())).with_hint(hint))
+    };
+    let Some(found) = statements(&text, database, role) else {
+        return refuse(
+            "ends within a string, a quoted name or a comment",
+            "Look for a quote that is not doubled.",
+        );
     };
     if found.is_empty() {
         return refuse(
@@ -41,7 +46,8 @@ pub(super) fn read(path: &Path, database: &str, role: &str) -> Result<Vec<Statem
     Ok(found)
 }
 
-fn statements(text: &str, database: &str, role: &str) -> Vec<Statement> {
+/// None: the constants of a script cannot be told from the rest.
+fn statements(text: &str, database: &str, role: &str) -> Option<Vec<Statement>> {
     let is_log = |entries: &Vec<Entry>| {
         entries.iter().any(|entry| entry.part("LOG").or(entry.part("ERROR")).is_some())
     };
@@ -54,24 +60,54 @@ fn statements(text: &str, database: &str, role: &str) -> Vec<Statement> {
         let database = if own_database.is_empty() { database } else { own_database };
         let role = if own_role.is_empty() { role } else { own_role };
         for one in tokens::statements(&tokens::read(sql)).filter(|one| !statement::is_pgleaps(one)) {
-            let statement = statement::of(database, role, one);
-            found.insert(statement.id.clone(), statement);
+            let all = statement::with_nested(database, role, one);
+            found.extend(all.into_iter().map(|statement| (statement.id.clone(), statement)));
         }
     };
     match log {
         Some(entries) => {
-            let logged = entries.iter().filter(|entry| !entry.is_failure());
-            logged.for_each(|entry| add(entry.statement().unwrap_or_default(), &entry.database, &entry.role));
+            for entry in entries.iter().filter(|entry| !entry.is_failure()) {
+                let sql = entry.statement().filter(|sql| tokens::is_complete(sql));
+                add(sql.unwrap_or_default(), &entry.database, &entry.role);
+            }
         }
-        // A script for psql has its commands on lines of their own.
-        None => add(&Vec::from_iter(text.lines().filter(|line| !line.starts_with('\\'))).join("\n"), "", ""),
+        None => add(&Some(sql_of_script(text)).filter(|sql| tokens::is_complete(sql))?, "", ""),
     }
-    found.into_values().collect()
+    Some(found.into_values().collect())
+}
+
+/// A script for psql has its commands, and the rows of `COPY`, on lines of their own.
+fn sql_of_script(text: &str) -> String {
+    let mut sql = String::new();
+    let mut lines = text.lines();
+    while let Some(line) = lines.next() {
+        // Some of psql's commands send the statement before them.
+        sql += if line.starts_with('\\') { ";" } else { line };
+        sql.push('\n');
+        let code = line.split("--").next().unwrap_or_default().to_ascii_lowercase();
+        let words = Vec::from_iter(code.split([' ', '\t', ';', '(']).filter(|word| !word.is_empty()));
+        if words.windows(2).any(|pair| pair == ["from", "stdin"])
+            && words[0].trim_start_matches('\\') == "copy"
+        {
+            lines.by_ref().take_while(|row| *row != "\\.").for_each(drop);
+            sql.push(';');
+        }
+    }
+    sql
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rows_and_stray_quotes_do_not_become_statements() {
+        let found =
+            statements("COPY t (a) FROM stdin;\nann's row\n\\.\nSELECT 'bob';\n", "shop", "app").unwrap();
+        let texts = std::collections::BTreeSet::from_iter(found.iter().map(|one| one.text.as_str()));
+        assert_eq!(texts, ["COPY t (a) FROM stdin", "SELECT $1"].into());
+        assert_eq!(statements("SELECT 'O'Brien', 'ann';", "shop", "app"), None);
+    }
 
     #[test]
     fn scripts_and_logs_give_the_same_statement() {
@@ -97,7 +133,7 @@ mod tests {
             ),
             (&csv, "other", ""),
         ] {
-            let found = statements(text, database, role);
+            let found = statements(text, database, role).unwrap();
             let found = Vec::from_iter(found.iter().map(|one| (&*one.database, &*one.role, &*one.text)));
             assert_eq!(found, [("shop", "app", "SELECT a FROM t WHERE b = $1")], "{text}");
         }

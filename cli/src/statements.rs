@@ -111,7 +111,7 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
             () => Tone::Warn,
         };
         lines.extend([String::new(), out.paint(tone, &report::title(finding))]);
-        let text = Some(&finding.text).filter(|text| !text.is_empty()).map(|text| report::shortened(text));
+        let text = Some(finding.text.clone()).filter(|text| !text.is_empty());
         let accept = report::blocks(finding)
             .then(|| format!("to accept it: --accept {}{}", report::ACCEPT_PREFIX, finding.id));
         lines.extend(
@@ -140,6 +140,12 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     }
     let coverage = review.coverage.unwrap_or_default();
     let mut notes = review.gaps.clone();
+    if review.findings.iter().any(|finding| report::blocks(finding) && !finding.role.is_empty()) {
+        notes.push(
+            "to remove statements that are no longer sent: SELECT pg_stat_statements_reset(), then --forget"
+                .to_owned(),
+        );
+    }
     if coverage.evaluated < coverage.statements {
         let number = count(coverage.statements - coverage.evaluated, "statement", "statements");
         notes.push(format!(
@@ -208,6 +214,7 @@ statement 0123456789 of role \"app\" in database \"shop\" fails on 18: no column
   25% of the execution time
   to accept it: --accept statements:0123456789
 
+to remove statements that are no longer sent: SELECT pg_stat_statements_reset(), then --forget
 not evaluated: 1 statement that could not be prepared on the present version; --json lists more
   no table: TABLE t";
         assert_eq!(render(&reply, &Out::captured(false)).join("\n"), expected);

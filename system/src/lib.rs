@@ -1,6 +1,7 @@
 //! What all work on a database host builds on: errors, the agent's configuration, files, processes and external programs.
 
 pub mod addresses;
+pub mod blocking;
 pub mod clock;
 pub mod config;
 pub mod context;

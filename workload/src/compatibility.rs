@@ -1,5 +1,6 @@
 //! Finds what works on the source's version, and fails or means something else on the target's.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 
 use pgleap_common::pg_version::PgVersion;
@@ -31,6 +32,9 @@ pub struct Trials<'a> {
 
 /// Clients read all of these as strings.
 const STRINGS: [&str; 6] = ["text", "character varying", "character", "name", "\"char\"", "unknown"];
+
+/// Undefined column, function, table and object.
+const LACKS_NAME: [&str; 4] = ["42703", "42883", "42P01", "42704"];
 
 /// Whether the server has given no answer: a lock, a timeout, a conflict, a lost connection, or a lack of resources.
 pub fn is_undecided(failure: &Failure) -> bool {
@@ -77,8 +81,8 @@ pub fn judge(trials: Trials<'_>) -> Review {
         to_major: trials.to_major,
         coverage: Some(coverage),
         findings,
-        gaps: Vec::new(),
         changed_defaults: trials.target.changed_defaults.clone(),
+        ..Review::default()
     }
 }
 
@@ -86,17 +90,18 @@ fn error(failure: &Failure) -> Vec<String> {
     vec![format!("ERROR: {} (SQLSTATE {})", failure.message, failure.sqlstate)]
 }
 
-/// Whether every column of `before` is still there. A view of the catalogs may have gained others.
-fn keeps_types(before: &[String], after: &[String]) -> bool {
+/// The position of the first column of `before` whose type is gone. A view of the catalogs may have gained others.
+fn changed_column(before: &[String], after: &[String]) -> Option<usize> {
     let family = |name: &'_ String| {
         let element = name.trim_end_matches("[]");
         if STRINGS.contains(&element) { name.replacen(element, "text", 1) } else { name.clone() }
     };
     let mut rest = after.iter().map(family);
     // A client has no use for `void`.
-    after.is_empty()
+    let is_kept = after.is_empty()
         || before == ["void"]
-        || before.iter().map(family).all(|name| rest.any(|other| other == name))
+        || before.iter().map(family).all(|name| rest.any(|other| other == name));
+    (!is_kept).then(|| before.iter().zip(after).take_while(|(was, is)| family(was) == family(is)).count())
 }
 
 impl Trials<'_> {
@@ -126,8 +131,10 @@ impl Trials<'_> {
             return is_undecided(failure).then(|| concern(kind, statement, message));
         }
         let after = after?;
-        let collisions = self.target.collisions.iter().filter(|one| one.database == statement.database);
-        let collision = collisions.into_iter().find(|collision| uses(&read(&statement.text), collision));
+        let tokens = LazyCell::new(|| read(&statement.text));
+        let is_upgrade = self.from_major <= self.to_major;
+        let mut collisions = self.target.collisions.iter().filter(|one| one.database == statement.database);
+        let collision = collisions.find(|collision| uses(&tokens, collision));
         let found = if let Some(failure) = &after.failure {
             let (kind, message) = self.failed(failure);
             Concern {
@@ -137,18 +144,23 @@ impl Trials<'_> {
             }
         } else if let Some(collision) = collision {
             Concern {
-                before: vec![format!("means {}", collision.object)],
+                before: vec![format!("is an ordinary name, as in {}", collision.object)],
                 after: vec![collision.meaning.clone()],
                 ..concern(Kind::OtherMeaning, statement, self.meaning(collision))
             }
-        } else if !keeps_types(&before.result_types, &after.result_types) {
+        } else if let Some(at) = changed_column(&before.result_types, &after.result_types)
+            .filter(|_| is_upgrade || after.result_types.len() >= before.result_types.len())
+        {
+            // A rollback only takes away the columns that the catalogs have gained.
+            let [was, is] =
+                [before, after].map(|one| one.result_types.get(at).map_or("nothing", String::as_str));
+            let message = format!("returns {is} instead of {was} in column {} on {}", at + 1, self.to());
             Concern {
                 before: vec![before.result_types.join(", ")],
                 after: vec![after.result_types.join(", ")],
-                ..concern(Kind::OtherTypes, statement, format!("returns other types on {}", self.to()))
+                ..concern(Kind::OtherTypes, statement, message)
             }
         } else {
-            let is_upgrade = self.from_major <= self.to_major;
             let (was, is) = before.plan.as_ref().zip(after.plan.as_ref()).filter(|_| is_upgrade)?;
             let message =
                 format!("has a more expensive plan: estimated cost {:.0} -> {:.0}", was.cost, is.cost);
@@ -159,8 +171,10 @@ impl Trials<'_> {
             };
             return (is_more_expensive(was, is) && !is.tables.is_empty()).then_some(concern);
         };
+        // Extensions' scripts are nested, and pg_upgrade has restored the schema of the upgraded cluster.
+        let may_be_tools_ddl = statement.is_nested || !is_upgrade;
         Some(Concern {
-            is_tools: statement.is_administrators && is_in_the_style_of_tools(&read(&statement.text)),
+            is_tools: statement.is_administrators && is_in_the_style_of_tools(&tokens, may_be_tools_ddl),
             ..found
         })
     }
@@ -184,13 +198,18 @@ impl Trials<'_> {
             Some(failure) => is_undecided(failure).then_some((part, *failure)),
             None => Some((part, part.failure.as_ref()?)),
         });
-        if let Some((part, failure)) = new.min_by_key(|(_, failure)| is_undecided(failure)) {
+        if let Some((part, failure)) = new.min_by_key(|(_, failure)| {
+            (LACKS_NAME.contains(&failure.sqlstate.as_str()) && after.adapts, is_undecided(failure))
+        }) {
             let (kind, mut message) = self.failed(failure);
             if !part.view.is_empty() {
                 message += &format!(", while it refreshes materialized view {}", part.view);
             }
             return Some(Concern {
                 text: part.text.clone(),
+                is_tools: after.adapts
+                    && part.view.is_empty()
+                    && LACKS_NAME.contains(&failure.sqlstate.as_str()),
                 before: vec!["works".to_owned()],
                 after: error(failure),
                 ..about(kind, message)

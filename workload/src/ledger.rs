@@ -7,8 +7,8 @@ use pgleap_proto::workload::{LoggedError, Statement, Work};
 use serde::{Deserialize, Serialize};
 
 use crate::message::{RAISED, masked};
-use crate::statement::{digest, fingerprint, is_pgleaps, normalized};
-use crate::tokens::read;
+use crate::statement::{is_pgleaps, key_of, normalized};
+use crate::tokens::{Kind, read};
 
 /// A window ends when it has this many calls.
 pub const WINDOW_CALLS: f64 = 30.0;
@@ -54,8 +54,8 @@ pub struct Reading {
     pub key: String,
     /// Its counters.
     pub work: Work,
-    /// Needed only for an entry that the ledger does not know. None: ignore it.
-    pub statement: Option<Statement>,
+    /// Needed only for an entry that the ledger does not know: its statement, and those within it. Empty: ignore it.
+    pub statements: Vec<Statement>,
 }
 
 /// `a + factor * b`.
@@ -78,10 +78,11 @@ impl Ledger {
     /// Adds what has happened since the last reading of all entries.
     pub fn read(&mut self, readings: Vec<Reading>, now: i64) {
         let mut former = std::mem::take(&mut self.entries);
-        for Reading { key, work, statement } in readings {
-            let (id, before) = former
-                .remove(&key)
-                .unwrap_or_else(|| (statement.map(|one| self.add(one)).unwrap_or_default(), Work::default()));
+        for Reading { key, work, statements } in readings {
+            let (id, before) = former.remove(&key).unwrap_or_else(|| {
+                let ids = Vec::from_iter(statements.into_iter().map(|one| self.add(one)));
+                (ids.into_iter().next().unwrap_or_default(), Work::default())
+            });
             if let Some((statement, window)) = self.statements.get_mut(&id) {
                 // A counter that went back was evicted or reset meanwhile.
                 let added = if work.calls < before.calls { work } else { sum(work, -1.0, before) };
@@ -123,7 +124,7 @@ impl Ledger {
             return;
         }
         let Some(text) = crate::tokens::statements(&tokens).next().map(normalized) else { return };
-        let key = digest(&[&fingerprint(&text)]);
+        let key = key_of(&text);
         if self.errors.len() >= MAX_ERRORS && !self.errors.contains_key(&key) {
             let oldest =
                 self.errors.iter().min_by_key(|(_, error)| error.last_at).map(|(key, _)| key.clone());
@@ -139,9 +140,18 @@ impl Ledger {
         let message =
             message.split_once(": ").filter(|(code, _)| code.len() == 5).map_or(message, |(_, rest)| rest);
         let count = self.errors.get(&key).map_or(0.0, |known| known.count) + 1.0;
+        // A quote that the client has not escaped turns the rest of a constant into words.
+        let is_garbled = tokens.iter().any(|token| token.kind == Kind::String)
+            && context.is_empty()
+            && [" at or near ", " at end of input"].iter().any(|place| message.contains(place));
         let error = LoggedError {
-            text,
-            message: if is_raised { RAISED.to_owned() } else { masked(message) },
+            key: key.clone(),
+            text: if is_garbled { String::new() } else { text },
+            message: match () {
+                () if is_raised => RAISED.to_owned(),
+                () if is_garbled => "syntax error".to_owned(),
+                () => masked(message),
+            },
             function: function.unwrap_or_default().to_owned(),
             is_ordinary: is_raised || ORDINARY.iter().any(|start| message.starts_with(start)),
             count,
@@ -168,7 +178,7 @@ mod tests {
         Reading {
             key: key.into(),
             work: Work { calls, buffers, ..Work::default() },
-            statement: Some(statement),
+            statements: vec![statement],
         }
     }
 
@@ -198,6 +208,19 @@ mod tests {
         assert_eq!(
             (&*one.text, &*one.message, &*one.function, one.count),
             ("SELECT s.pay($1)", RAISED, "s.pay", 2.0)
+        );
+
+        let mut ledger = Ledger::default();
+        ledger.add_error(
+            "SELECT FROM t WHERE a = 'O'Brien' AND b = 'ann'",
+            "syntax error at or near \"Brien\"",
+            "",
+            1,
+        );
+        let errors = format!("{:?}", ledger.into_parts().1);
+        assert!(
+            errors.contains("syntax error") && !errors.contains("Brien") && !errors.contains("ann"),
+            "{errors}"
         );
     }
 }

@@ -2,7 +2,7 @@
 
 use pgleap_proto::workload::Failure;
 
-use crate::statement::{numbered, query};
+use crate::statement::{AFTER_ORDERING, numbered, query};
 use crate::tokens::{Kind, Token, enclosing, find, is_at, is_before, read, write};
 
 /// What a server is asked about a statement.
@@ -40,7 +40,9 @@ pub fn question(text: &str) -> Option<Question> {
         return None;
     }
     if let Some(range) = query(&tokens) {
-        return Some(Question::Prepare(Query(numbered(repaired(&tokens[range])))));
+        return Some(Question::Prepare(Query(numbered(with_equal_keys(repaired(&without_constructors(
+            &tokens[range],
+        )))))));
     }
     let end = find(&tokens, 0, "to =").unwrap_or(tokens.len());
     let setting = match &tokens[..end] {
@@ -52,6 +54,55 @@ pub fn question(text: &str) -> Option<Question> {
         _ => None,
     };
     Some(setting.map_or_else(|| Question::Parse(write(&tokens)), Question::Setting))
+}
+
+/// A server takes `ARRAY[$1]` for an array of text, but infers the type of `$1` alone.
+fn without_constructors(tokens: &[Token]) -> Vec<Token> {
+    let mut found = Vec::new();
+    let mut rest = tokens;
+    loop {
+        rest = match rest {
+            [] => return found,
+            [array, open, item, close, rest @ ..]
+                if array.is("array") && open.is("[") && item.kind == Kind::Parameter && close.is("]") =>
+            {
+                found.push(array.replaced(item.kind, &item.text));
+                rest
+            }
+            [first, rest @ ..] => {
+                found.push(first.clone());
+                rest
+            }
+        };
+    }
+}
+
+/// An expression of `GROUP BY` or `ORDER BY` has to equal its other occurrences, but each constant has become a parameter
+/// of its own.
+fn with_equal_keys(mut tokens: Vec<Token>) -> Vec<Token> {
+    let is_parameter = |token: &Token| token.kind == Kind::Parameter;
+    let is_alike = |(a, b): (&Token, &Token)| a.is(&b.text) || is_parameter(a) && is_parameter(b);
+    let ends = format!(", ) asc desc nulls order {AFTER_ORDERING}");
+    for by in 0..tokens.len() {
+        let mut start = (tokens[by].is("by") && is_before(&tokens, by, "group order")).then_some(by + 1);
+        while let Some(from) = start {
+            let key = tokens[from..find(&tokens, from, &ends).unwrap_or(tokens.len())].to_vec();
+            if key.len() > 1 && key.iter().any(is_parameter) {
+                for at in 0..=tokens.len() - key.len() {
+                    let place = &mut tokens[at..at + key.len()];
+                    if place.iter().zip(&key).all(is_alike) {
+                        place
+                            .iter_mut()
+                            .zip(&key)
+                            .for_each(|(token, same)| token.text.clone_from(&same.text));
+                    }
+                }
+            }
+            let next = find(&tokens, from, &format!(", order {AFTER_ORDERING}"));
+            start = next.filter(|at| tokens[*at].is(",")).map(|at| at + 1);
+        }
+    }
+    tokens
 }
 
 fn repaired(tokens: &[Token]) -> Vec<Token> {
@@ -78,12 +129,34 @@ fn repaired(tokens: &[Token]) -> Vec<Token> {
             let name = found.split_off(found.len().saturating_sub(type_words));
             found.extend(read(&format!(" CAST({} AS {})", token.text, write(&name))));
         } else if is_argument && is_in(UNTYPED_FUNCTIONS) {
-            found.extend(read(&format!(" {}::text", token.text)));
+            found.extend(read(" NULL::text"));
         } else {
             found.push(token.clone());
         }
     }
     found
+}
+
+/// An upper bound for the columns of a query's result, which is usually exact. None: its text does not show them.
+pub fn max_columns(tokens: &[Token]) -> Option<usize> {
+    let mut at = find(tokens, 0, "returning").or_else(|| find(tokens, 0, "select"))?;
+    let mut columns = 1;
+    while let Some(next) = find(tokens, at + 1, ", * from") {
+        at = next;
+        match tokens[at].text.as_str() {
+            "," => columns += 1,
+            "*" if is_at(tokens, at + 1, ", from") || at + 1 == tokens.len() => return None,
+            "*" => {}
+            _ if is_before(tokens, at, "distinct") => {}
+            _ => break,
+        }
+    }
+    Some(columns)
+}
+
+/// Whether another `search_path` may help.
+pub fn is_about_names(failure: &Failure) -> bool {
+    ["42P01", "42883", "42704"].contains(&failure.sqlstate.as_str())
 }
 
 /// Whether other types of the parameters may help.
@@ -182,11 +255,30 @@ mod tests {
     fn normalized_text_becomes_sql() {
         let text = "SELECT EXTRACT($1 FROM a), interval $2 day, timestamp with time zone $3, a AT TIME ZONE $4, concat($5)";
         let expected = "SELECT EXTRACT(epoch FROM a), CAST($1 AS interval), CAST($2 AS timestamp with time zone), \
-            a AT TIME ZONE $3, concat( $4::text)";
+            a AT TIME ZONE $3, concat( NULL::text)";
         assert_eq!(query(text).text(&[]), expected);
         assert_eq!(query("EXPLAIN (ANALYZE) DELETE FROM t").text(&[]), "DELETE FROM t");
+        assert_eq!(
+            query("SELECT f($1, a), $2 FROM t WHERE b = ANY (ARRAY[$3]) GROUP BY c, f($4, a) ORDER BY f($5, a) DESC").text(&[]),
+            "SELECT f($1, a), $2 FROM t WHERE b = ANY ($3) GROUP BY c, f($1, a) ORDER BY f($1, a) DESC"
+        );
         let types = ["text", "integer"].map(String::from);
         assert_eq!(query("SELECT a = $1AND b = $2OR c").text(&types), "SELECT a = $1 AND b = $2OR c");
+    }
+
+    #[test]
+    fn columns_are_counted_unless_there_is_a_star() {
+        for (sql, columns) in [
+            (
+                "WITH w AS (SELECT * FROM t) SELECT f(a, b) * 2, a IS DISTINCT FROM b, count(*) FROM w, u",
+                Some(3),
+            ),
+            ("INSERT INTO t SELECT * FROM u RETURNING a, b", Some(2)),
+            ("SELECT a, t.* FROM t", None),
+            ("VALUES (1, 2)", None),
+        ] {
+            assert_eq!(max_columns(&read(sql)), columns, "{sql}");
+        }
     }
 
     #[test]

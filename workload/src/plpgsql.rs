@@ -208,14 +208,7 @@ impl Reader {
 
     /// No variable is known within it, and its parameters are those of `USING`.
     fn dynamic(&mut self, constant: &Token) -> Option<String> {
-        let text = match constant.text.strip_prefix('\'') {
-            Some(text) => text.strip_suffix('\'')?.replace("''", "'"),
-            None => {
-                let tag = constant.text.strip_prefix('$')?.find('$')? + 2;
-                constant.text.get(tag..constant.text.len().checked_sub(tag)?)?.to_owned()
-            }
-        };
-        let tokens = read(&text);
+        let tokens = read(&constant.string()?);
         let statement = crate::tokens::statements(&tokens).next()?;
         let known = std::mem::take(&mut self.variables);
         let added = query(statement).and_then(|range| self.add("", &statement[range]));

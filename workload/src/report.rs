@@ -10,7 +10,7 @@ pub const STATEMENTS: &str = "statements";
 /// How the value for one finding begins.
 pub const ACCEPT_PREFIX: &str = "statements:";
 
-/// Statements are truncated to this many characters, except in JSON.
+/// Of a statement in a list.
 const MAX_STATEMENT_CHARS: usize = 200;
 
 /// Whether a switchover needs it fixed or accepted.
@@ -66,7 +66,8 @@ pub fn coverage(review: &Review) -> String {
 
 /// The coverage, and the number of findings.
 pub fn summary(review: &Review) -> String {
-    let findings = review.findings.iter().filter(|finding| !finding.is_tools).count();
+    let findings =
+        review.findings.iter().filter(|finding| !finding.is_tools).count() + review.omitted_findings as usize;
     format!("{}: {}", coverage(review), count(findings, "finding", "findings"))
 }
 
@@ -126,10 +127,8 @@ pub fn details(review: &Review, finding: &Concern) -> Vec<String> {
     }
     lines.extend(finding.remedies.iter().map(|remedy| format!("helps: {remedy}")));
     if finding.is_tools {
-        lines.push(
-            "does not block: it looks like an administrator's, or that of a tool that adapts to the version"
-                .to_owned(),
-        );
+        lines
+            .push("does not block: it seems to adapt to the version, as tools such as pg_dump do".to_owned());
     }
     lines
 }

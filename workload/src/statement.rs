@@ -6,13 +6,15 @@ use std::ops::Range;
 use pgleap_proto::workload::Statement;
 use sha2::{Digest, Sha256};
 
+use crate::names::adapts_to_version;
+use crate::plpgsql::{self, Scope};
 use crate::tokens::{Kind, Token, closing, enclosing, find, is_at, is_before, read, write};
 
 const QUERIES: &str = "select insert update delete merge with values table (";
 /// The types and functions whose parentheses take only numbers as they are written.
 const WITH_MODIFIERS: &str = "numeric decimal varchar char character varying bpchar bit varbit float time timetz \
     timestamp timestamptz interval second current_time current_timestamp localtime localtimestamp";
-const AFTER_ORDERING: &str = "select from where having window limit offset fetch for union intersect except rows \
+pub(crate) const AFTER_ORDERING: &str = "select from where having window limit offset fetch for union intersect except rows \
     range groups returning on";
 /// A name follows, which drivers make up for each use.
 const WITH_OWN_NAME: &str = "savepoint release deallocate";
@@ -22,6 +24,23 @@ pub fn of(database: &str, role: &str, tokens: &[Token]) -> Statement {
     let text = normalized(tokens);
     let id = digest(&[database, role, &fingerprint(&text)]);
     Statement { id, database: database.to_owned(), role: role.to_owned(), text, ..Statement::default() }
+}
+
+/// The statement, and after it those within it, if it is a `DO` block.
+pub fn with_nested(database: &str, role: &str, tokens: &[Token]) -> Vec<Statement> {
+    let is_plpgsql = find(tokens, 0, "language").is_none_or(|at| is_at(tokens, at + 1, "plpgsql 'plpgsql'"));
+    let body = tokens.iter().filter_map(Token::string).find(|text| text != "plpgsql");
+    let body = read(&body.filter(|_| is_at(tokens, 0, "do") && is_plpgsql).unwrap_or_default());
+    let parts = plpgsql::parts(&body, &Scope::default()).into_iter().filter(|_| !adapts_to_version(&body));
+    let nested = parts.filter(|part| !part.is_guessed).map(|part| of(database, role, &read(&part.sql)));
+    std::iter::once(of(database, role, tokens))
+        .chain(nested.map(|one| Statement { is_nested: true, ..one }))
+        .collect()
+}
+
+/// Identifies a normalized text, whoever has sent it.
+pub(crate) fn key_of(normalized: &str) -> String {
+    digest(&[&fingerprint(normalized)])
 }
 
 /// Ten hexadecimal digits.
@@ -287,6 +306,16 @@ mod tests {
         );
         assert_eq!(id("SELECT extract(year FROM a)"), id("SELECT extract($1 FROM a)"));
         assert_ne!(id("SELECT \"A\" FROM t"), id("SELECT \"a\" FROM t"));
+    }
+
+    #[test]
+    fn a_block_has_statements_within_it() {
+        let block = "DO $x$ DECLARE n int; BEGIN PERFORM consrc FROM pg_constraint WHERE conname = 'ann' AND oid > n; END $x$";
+        let texts = Vec::from_iter(with_nested("shop", "app", &read(block)).into_iter().map(|one| one.text));
+        assert_eq!(
+            texts,
+            ["DO ''", "SELECT consrc FROM pg_constraint WHERE conname = $1 AND oid > (NULL::int)"]
+        );
     }
 
     #[test]

@@ -32,6 +32,18 @@ impl Token {
         }
     }
 
+    /// The value of a string without a prefix.
+    pub(crate) fn string(&self) -> Option<String> {
+        match self.text.strip_prefix('\'') {
+            _ if self.kind != Kind::String => None,
+            Some(text) => Some(text.strip_suffix('\'')?.replace("''", "'")),
+            None => {
+                let tag = self.text.strip_prefix('$')?.find('$')? + 2;
+                self.text.get(tag..self.text.len().checked_sub(tag)?).map(str::to_owned)
+            }
+        }
+    }
+
     pub(crate) fn is_constant(&self) -> bool {
         matches!(self.kind, Kind::String | Kind::Number | Kind::Parameter)
     }
@@ -76,6 +88,11 @@ pub fn separate_parameters(tokens: &mut [Token]) {
     for at in 1..tokens.len() {
         tokens[at].is_spaced |= tokens[at].kind == Kind::Word && tokens[at - 1].kind == Kind::Parameter;
     }
+}
+
+/// Whether the text ends outside of every string, quoted name and comment.
+pub fn is_complete(sql: &str) -> bool {
+    tokens(&format!("{sql}\n;")).last().is_some_and(|(kind, _)| kind == Kind::Punctuation)
 }
 
 /// The statements of a script.

@@ -6,7 +6,7 @@ use pgleap_proto::workload::concern::Kind;
 use pgleap_proto::workload::{Concern, LoggedError, Statement, Work, Workload};
 
 use crate::ledger::sum;
-use crate::statement::{digest, fingerprint};
+use crate::statement::key_of;
 
 /// A regression at least doubles the work.
 pub(crate) const RATIO: f64 = 2.0;
@@ -47,7 +47,7 @@ pub fn merged(nodes: impl IntoIterator<Item = Workload>) -> Workload {
         }
         for mut one in node.errors {
             one.last_at -= node.now;
-            let key = fingerprint(&one.text);
+            let key = one.key.clone();
             if let Some(known) = errors.remove(&key) {
                 let count = one.count + known.count;
                 one = LoggedError { count, ..if known.last_at > one.last_at { known } else { one } };
@@ -143,28 +143,28 @@ fn errors(old: &Workload, new: &Workload) -> Vec<Concern> {
         let mut found: HashMap<String, (usize, f64)> = HashMap::new();
         let has_run = |one: &Statement| one.total.is_some_and(|total| total.calls > 0.0);
         for (index, one) in workload.statements.iter().enumerate().filter(|(_, one)| has_run(one)) {
-            found.entry(fingerprint(&one.text)).or_insert((index, 0.0)).1 += one.watched_calls;
+            found.entry(key_of(&one.text)).or_insert((index, 0.0)).1 += one.watched_calls;
         }
         found
     };
     let (before, after) = (by_text(old), by_text(new));
-    let former: HashMap<String, f64> =
-        old.errors.iter().map(|one| (fingerprint(&one.text), one.count)).collect();
+    let former: HashMap<String, f64> = old.errors.iter().map(|one| (one.key.clone(), one.count)).collect();
     let all_time: f64 = old.statements.iter().map(time).sum();
     let judged = new.errors.iter().filter_map(|error| {
-        let key = fingerprint(&error.text);
+        let key = error.key.clone();
         let known = before.get(&key).map(|(index, calls)| (&old.statements[*index], *calls));
         let old_errors = former.get(&key).copied().unwrap_or_default();
         let old_calls = known.map_or(0.0, |(_, calls)| calls) + old_errors;
         let new_calls = after.get(&key).map_or(0.0, |(_, calls)| *calls) + error.count;
         let is_recent = -error.last_at <= ERROR_SECONDS;
         // Any other error may be a person's typo, and without statistics no success would end it.
-        let is_applications = known.is_some() || !error.function.is_empty() && is_recent;
+        let is_repeated = error.count >= MIN_ERRORS && !error.is_ordinary;
+        let is_applications = known.is_some() || is_recent && (is_repeated || !error.function.is_empty());
         let always_fails = !after.contains_key(&key) && old_errors == 0.0 && !error.is_ordinary;
         let expected = new_calls * (old_errors + 1.0) / (old_calls + 1.0);
         let fails_more =
             is_recent && error.count >= MIN_ERRORS.max(expected * ERROR_RATIO).max(new_calls * MIN_SHARE);
-        let unknown = Statement { id: digest(&[&key]), text: error.text.clone(), ..Statement::default() };
+        let unknown = Statement { id: key.clone(), text: error.text.clone(), ..Statement::default() };
         let statement = known.map_or(&unknown, |(statement, _)| statement);
         let place = if error.function.is_empty() {
             String::new()
@@ -201,7 +201,8 @@ mod tests {
             watched_calls: work.calls,
             ..Statement::default()
         };
-        let error = LoggedError { text, count: errors, is_ordinary, ..LoggedError::default() };
+        let error =
+            LoggedError { key: key_of(&text), text, count: errors, is_ordinary, ..LoggedError::default() };
         Workload {
             statements: vec![statement],
             errors: Vec::from_iter((errors > 0.0).then_some(error)),
@@ -226,6 +227,14 @@ mod tests {
         ] {
             let (found, compared) = judge(&old, &workload(after, 0.0, false));
             assert_eq!((found.len(), compared), (usize::from(is_slower), 1), "{after:?}");
+        }
+    }
+
+    #[test]
+    fn a_statement_that_the_old_cluster_never_ran_must_fail_repeatedly() {
+        for (errors, is_found) in [(2.0, false), (10.0, true)] {
+            let (found, _) = judge(&Workload::default(), &workload(Work::default(), errors, false));
+            assert_eq!(found.len(), usize::from(is_found), "{errors}");
         }
     }
 

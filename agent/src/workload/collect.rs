@@ -1,21 +1,25 @@
 //! Adds `pg_stat_statements` and the errors in the server's log to a node's [`Ledger`].
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use pgleap_common::pg_version::Feature;
+use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_host::pg::log_files::{self, Format};
 use pgleap_host::pg::{log_entries, server_log};
 use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::Server;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
-use pgleap_proto::workload::{CollectRequest, Statement, Work, Workload};
+use pgleap_proto::workload::{CollectRequest, SampledResult, Statement, Work, Workload};
+use pgleap_system::blocking::off_runtime;
 use pgleap_system::error::{Result, WithContext, required};
 use pgleap_workload::ledger::{Ledger, Reading};
-use pgleap_workload::{statement, tokens};
+use pgleap_workload::{names, statement, tokens};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio_postgres::Row;
+
+use super::samples::Sampled;
 
 /// The most of a log that one call reads. The rest is skipped.
 const MAX_LOG_BYTES: u64 = 8 << 20;
@@ -43,6 +47,7 @@ pub struct Collected {
     database: String,
     /// How far the log has been read.
     log: Option<(PathBuf, u64)>,
+    sampled: Option<SampledResult>,
 }
 
 impl Record for Collected {
@@ -51,37 +56,85 @@ impl Record for Collected {
 
 /// Reads, changes and writes the records of one host.
 #[derive(Debug, Default)]
-pub struct Collector(Mutex<()>);
+pub struct Collector(Arc<Mutex<()>>);
 
 impl Collector {
     /// The node's workload, in parts that fit into a message.
     pub async fn collect(&self, state_dir: &Path, request: CollectRequest) -> Result<Vec<Workload>> {
-        let node = required(&request.node, "node")?;
-        let session = sql::connect_any(node).await?;
-        let _turn = self.0.lock().await;
-        let is_kept = !request.operation.is_empty();
-        let stored = if is_kept {
-            records::load::<Collected>(state_dir, &request.operation, &node.name)?
-        } else {
-            None
-        };
-        let mut collected = stored.clone().filter(|_| !request.forget).unwrap_or_default();
-        let now = jiff::Timestamp::now().as_second();
-        let missing_statistics = collected.read_statistics(node, &session, now).await?;
-        let missing_log = collected.read_log(node, now).err().unwrap_or_default();
-        for given in request.given {
-            collected.ledger.add(given);
-        }
-        if is_kept && stored.as_ref() != Some(&collected) {
-            records::save_compact(state_dir, &request.operation, &node.name, &collected)?;
-        }
-        let (statements, errors) = collected.ledger.into_parts();
-        let mut parts =
-            vec![Workload { errors, missing_statistics, missing_log, now, ..Workload::default() }];
-        let split = statement::in_parts(statements, |one| one.text.len(), PART_BYTES);
-        parts.extend(split.into_iter().map(|statements| Workload { statements, now, ..Workload::default() }));
-        Ok(parts)
+        let node = required(&request.node, "node")?.clone();
+        let session = sql::connect_any(&node).await?;
+        let turn = self.0.clone().lock_owned().await;
+        let file = (!request.operation.is_empty()).then(|| RecordFile {
+            state_dir: state_dir.to_owned(),
+            operation: request.operation.clone(),
+            node: node.name.clone(),
+        });
+        let to_load = file.clone().filter(|_| !request.forget);
+        let stored = off_runtime(move || to_load.map_or(Ok(None), |file| file.load())).await?;
+        let mut collected = stored.clone().unwrap_or_default();
+        let statistics = collected.read_statistics(&node, &session).await?;
+        off_runtime(move || {
+            let _turn = turn;
+            let now = jiff::Timestamp::now().as_second();
+            let missing_statistics = match statistics {
+                Ok(statistics) => collected.add(&node, statistics, now),
+                Err(remedy) => remedy.to_owned(),
+            };
+            let missing_log = collected.read_log(&node, now).err().unwrap_or_default();
+            for given in request.given {
+                collected.ledger.add(given);
+            }
+            collected.sampled = request.sampled.or(collected.sampled);
+            if let Some(file) = file.as_ref().filter(|_| stored.as_ref() != Some(&collected)) {
+                file.save(&collected)?;
+            }
+            let has_samples = file.map_or(Ok(false), |file| file.has_samples())?;
+            let (statements, errors) = collected.ledger.into_parts();
+            let first = Workload {
+                errors,
+                missing_statistics,
+                missing_log,
+                now,
+                sampled: collected.sampled,
+                has_samples,
+                statements: Vec::new(),
+            };
+            let parts = statement::in_parts(statements, |one| one.text.len(), PART_BYTES).into_iter();
+            let rest = parts.map(|statements| Workload { statements, now, ..Workload::default() });
+            Ok(std::iter::once(first).chain(rest).collect())
+        })
+        .await
     }
+}
+
+/// Where an operation keeps a node's records.
+#[derive(Clone)]
+struct RecordFile {
+    state_dir: PathBuf,
+    operation: String,
+    node: String,
+}
+
+impl RecordFile {
+    fn load(&self) -> Result<Option<Collected>> {
+        records::load(&self.state_dir, &self.operation, &self.node)
+    }
+
+    fn save(&self, collected: &Collected) -> Result<()> {
+        records::save_compact(&self.state_dir, &self.operation, &self.node, collected)
+    }
+
+    fn has_samples(&self) -> Result<bool> {
+        Ok(records::path::<Sampled>(&self.state_dir, &self.operation, &self.node)?.exists())
+    }
+}
+
+/// One reading of `pg_stat_statements`.
+struct Statistics {
+    /// One that has the extension.
+    database: String,
+    version: PgVersion,
+    rows: Vec<Row>,
 }
 
 /// The file to which the node logs. The formats with fields come first.
@@ -94,8 +147,8 @@ pub(super) fn log_file(node: &Node) -> Result<(PathBuf, Format), String> {
 }
 
 impl Collected {
-    /// Returns why something is missing.
-    async fn read_statistics(&mut self, node: &Node, any: &Session, now: i64) -> Result<String> {
+    /// The inner error says how to get the extension.
+    async fn read_statistics(&self, node: &Node, any: &Session) -> Result<Result<Statistics, &'static str>> {
         let context = || "could not read pg_stat_statements";
         let databases = any.query(DATABASES, &[&self.database]).await.with_context(context)?;
         for database in databases.iter().map(|row| row.get::<_, String>(0)) {
@@ -109,29 +162,42 @@ impl Collected {
             if rows.iter().any(|row| !self.ledger.knows(row.get("key"))) {
                 rows = session.query(&query, &[&true]).await.with_context(context)?;
             }
-            let is_partial = rows.iter().any(|row| row.get("is_hidden"));
-            let own_login = node.local_host().is_err().then_some(node.superuser.as_str());
-            let readings = rows.iter().map(|row| {
-                let key: String = row.get("key");
-                let is_wanted = !self.ledger.knows(&key) && Some(row.get("role")) != own_login;
-                let statement = is_wanted.then(|| statement_of(row, &session)).flatten();
-                let [calls, rows, buffers, ms, jit_ms] =
-                    ["calls", "rows", "buffers", "ms", "jit_ms"].map(|name| row.get(name));
-                Reading { key, work: Work { calls, rows, buffers, ms, jit_ms }, statement }
-            });
-            let readings = readings.collect();
-            self.ledger.read(readings, now);
-            self.database = database;
-            let hidden = || {
-                format!("role \"{}\" needs pg_read_all_stats to see other roles' statements", node.superuser)
-            };
-            return Ok(is_partial.then(hidden).unwrap_or_default());
+            return Ok(Ok(Statistics { database, version: session.version(), rows }));
         }
-        Ok(match databases.is_empty() {
-            true => "add pg_stat_statements to shared_preload_libraries, restart, and run CREATE EXTENSION pg_stat_statements",
+        Ok(Err(match databases.is_empty() {
+            true => {
+                "add pg_stat_statements to shared_preload_libraries, restart, and run CREATE EXTENSION pg_stat_statements"
+            }
             false => "run CREATE EXTENSION pg_stat_statements in any database",
+        }))
+    }
+
+    /// Returns why statements are missing.
+    fn add(&mut self, node: &Node, Statistics { database, version, rows }: Statistics, now: i64) -> String {
+        // Only a superuser can keep its sessions from being recorded, so pgleap's statements are among that login's.
+        let shared_login = node.is_remote().then_some(node.superuser.as_str());
+        let is_applications = |one: &Statement| {
+            Some(one.role.as_str()) != shared_login || names::is_about_users_data(&tokens::read(&one.text))
+        };
+        let readings = rows.iter().map(|row| {
+            let key: String = row.get("key");
+            let mut statements =
+                if self.ledger.knows(&key) { Vec::new() } else { statements_of(row, version) };
+            statements.retain(is_applications);
+            let [calls, rows, buffers, ms, jit_ms] =
+                ["calls", "rows", "buffers", "ms", "jit_ms"].map(|name| row.get(name));
+            let work = Work { calls, rows, buffers, ms, jit_ms };
+            Reading { key, work, statements }
+        });
+        let readings = readings.collect();
+        self.ledger.read(readings, now);
+        self.database = database;
+        match rows.iter().any(|row| row.get("is_hidden")) {
+            true => {
+                format!("role \"{}\" needs pg_read_all_stats to see other roles' statements", node.superuser)
+            }
+            false => String::new(),
         }
-        .to_owned())
     }
 
     /// The first call only notes where the log ends.
@@ -157,6 +223,7 @@ impl Collected {
 }
 
 /// The query for the version of the extension that has these columns. Its parameter says whether it returns the texts.
+/// Before version 13, it also has entries without calls for statements that it does not track, such as pgleap's.
 fn entries(function: &str, columns: &[&str]) -> String {
     let sum = |names: &[&str]| {
         Vec::from_iter(names.iter().copied().filter(|name| columns.contains(name)).chain(["0"])).join(" + ")
@@ -173,24 +240,28 @@ fn entries(function: &str, columns: &[&str]) -> String {
            NOT {top_level} AS is_nested, CASE WHEN queryid IS NOT NULL THEN query END AS query, calls::float8, \
            rows::float8, ({buffers})::float8 AS buffers, ({ms})::float8 AS ms, ({jit_ms})::float8 AS jit_ms \
          FROM {function}($1::boolean) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid \
-         WHERE rolname !~ '^pgleap_'"
+         WHERE rolname !~ '^pgleap_' AND calls > 0"
     )
 }
 
-fn statement_of(row: &Row, session: &Session) -> Option<Statement> {
-    let text: &str = row.get::<_, Option<&str>>("query")?;
-    let mut all = match session.version().needs_pglogical() {
+fn statements_of(row: &Row, version: PgVersion) -> Vec<Statement> {
+    let text = row.get::<_, Option<&str>>("query").unwrap_or_default();
+    let mut all = match version.needs_pglogical() {
         true => tokens::read(&statement::with_numbered_parameters(text)),
         false => tokens::read(text),
     };
     // Such a server has accepted it, so the constant was a string.
-    if session.version().has(Feature::SeparatedNumbers) {
+    if version.has(Feature::SeparatedNumbers) {
         tokens::separate_parameters(&mut all);
     }
-    let first = tokens::statements(&all).next().filter(|tokens| !statement::is_pgleaps(tokens))?;
-    Some(Statement {
-        is_nested: row.get("is_nested"),
+    let first = tokens::statements(&all).next().filter(|tokens| !statement::is_pgleaps(tokens));
+    let found = first
+        .into_iter()
+        .flat_map(|first| statement::with_nested(row.get("database"), row.get("role"), first));
+    let marked = found.map(|one| Statement {
+        is_nested: one.is_nested || row.get("is_nested"),
         is_administrators: row.get("is_administrators"),
-        ..statement::of(row.get("database"), row.get("role"), first)
-    })
+        ..one
+    });
+    marked.collect()
 }

@@ -26,7 +26,8 @@ found(kind, catalog, id, namespace, name, object, qualified, meaning) AS (
   FROM keywords JOIN pg_type t ON typname = word::name WHERE is_no_function AND typrelid = 0
   UNION ALL
   SELECT 1, p.tableoid, p.oid, pronamespace, word, 'function ' || p.oid::regprocedure, proname, 'is a keyword'
-  FROM keywords JOIN pg_proc p ON proname = word::name WHERE is_no_function
+  FROM keywords JOIN pg_proc p ON proname = word::name
+  WHERE is_no_function AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
   UNION ALL
   -- The built-in function takes calls that the user's function used to get.
   SELECT 1, own.tableoid, own.oid, own.pronamespace, own.proname, 'function ' || own.oid::regprocedure, own.proname,

@@ -12,14 +12,15 @@ use pgleap_proto::workload::Failure;
 use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_workload::compatibility::is_undecided;
 use pgleap_workload::message::{RAISED, masked};
+use pgleap_workload::parameters::max_columns;
+use pgleap_workload::tokens;
 use serde::Serialize;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 pub(super) const BODY: &str = include_str!("probe.sql");
-const COLUMNS: &str = "state pg_catalog.text, message pg_catalog.text, parameters pg_catalog.text[], \
-    results pg_catalog.text[], oids pg_catalog.oid[], output pg_catalog.text";
+const COLUMNS: &str = "state pg_catalog.text, message pg_catalog.text, types pg_catalog.text[], oids pg_catalog.oid[], output pg_catalog.text";
 /// Shorter than `deadlock_timeout`, so that a client never loses a deadlock to a probe.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'; SET LOCAL check_function_bodies = on";
 /// Probes in one transaction, and its time limit.
@@ -30,7 +31,6 @@ const GRACE: Duration = Duration::from_secs(5);
 /// How often a probe without an answer is tried.
 const TRIES: usize = 3;
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_TABLE_COLUMNS: usize = 1600;
 
 /// The settings with which a role works in this database, other than its limits.
 const SETTINGS: &str = "\
@@ -54,6 +54,25 @@ const STAND_IN: &str = "DECLARE name regnamespace; BEGIN \
     FOR name IN SELECT oid FROM pg_namespace WHERE nspname !~ '^(pg_|pgleap_)' \
       AND NOT has_schema_privilege('{role}', oid, 'USAGE') \
     LOOP EXECUTE format('GRANT USAGE ON SCHEMA %s TO {role}', name); END LOOP; END";
+
+/// Planning or running a statement can call the code that is attached to any of these.
+const OTHERS_OBJECTS: &str = "\
+SELECT FROM (
+  SELECT proowner, pronamespace FROM pg_proc
+  UNION ALL SELECT relowner, relnamespace FROM pg_class
+  UNION ALL SELECT typowner, typnamespace FROM pg_type) AS objects(owner, namespace)
+  JOIN pg_roles r ON r.oid = owner JOIN pg_namespace n ON n.oid = namespace
+WHERE NOT rolsuper AND nspname !~ '^(pgleap_|pg_temp|pg_toast)' LIMIT 1";
+
+/// The schemas that a role's clients may add to theirs. Only those of owners whom the role has
+/// to trust anyway count, because planning may call their functions. An application can have one for each tenant.
+const FURTHER_SCHEMAS: &str = "\
+SELECT quote_ident(nspname) FROM pg_namespace n JOIN pg_roles owner ON owner.oid = nspowner, pg_roles client
+WHERE client.rolname::text = $1 AND nspname !~ '^(pg_|pgleap_|information_schema$)'
+  AND has_schema_privilege(client.oid, n.oid, 'USAGE') AND NOT has_schema_privilege('public', n.oid, 'CREATE')
+  AND (owner.rolsuper OR pg_has_role(client.oid, owner.oid, 'USAGE')
+    OR owner.oid = (SELECT datdba FROM pg_database WHERE datname = current_database()))
+ORDER BY n.oid LIMIT 100";
 
 /// As whom probes run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +98,9 @@ pub(super) struct Probe {
     sql: String,
     types: String,
     parameters: usize,
-    max_columns: usize,
+    is_described: bool,
+    /// At least as many as its result has. None: unknown.
+    columns: Option<usize>,
     setting: Option<String>,
     value: String,
 }
@@ -100,12 +121,14 @@ impl Probe {
         Probe { mode: Mode::Run, sql, ..Probe::default() }
     }
 
+    /// Fails if the server has no such setting.
+    pub fn setting(name: &str) -> Probe {
+        Probe::run(format!("SELECT pg_catalog.current_setting({}) = ''", literal(name)))
+    }
+
     /// Also finds the types of the result.
     pub fn describing(self) -> Probe {
-        let has_star =
-            [" *", ".*", ",*", "TABLE "].iter().any(|star| self.sql.replace("(*)", "").contains(star));
-        let max_columns = self.sql.matches(',').count() + 1 + if has_star { MAX_TABLE_COLUMNS } else { 0 };
-        Probe { max_columns, ..self }
+        Probe { is_described: true, columns: max_columns(&tokens::read(&self.sql)), ..self }
     }
 
     pub fn with_setting(self, name: &str, value: &str) -> Probe {
@@ -124,14 +147,15 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    fn of(row: &Row) -> Answer {
-        let list = |column: usize| row.get::<_, Option<Vec<String>>>(column).unwrap_or_default();
+    fn of(row: &Row, probe: &Probe) -> Answer {
+        let mut parameter_types = row.get::<_, Option<Vec<String>>>(2).unwrap_or_default();
+        let oids = row.get::<_, Option<Vec<u32>>>(3).unwrap_or_default();
         Answer {
             failure: row.get::<_, Option<&str>>(0).map(|state| failure(state, row.get(1))),
-            parameter_types: list(2),
-            result_types: list(3),
-            result_oids: row.get::<_, Option<Vec<u32>>>(4).unwrap_or_default(),
-            output: row.get::<_, Option<String>>(5).unwrap_or_default(),
+            result_types: parameter_types.split_off(probe.parameters.min(parameter_types.len())),
+            parameter_types,
+            result_oids: oids.into_iter().skip(probe.parameters).collect(),
+            output: row.get::<_, Option<String>>(4).unwrap_or_default(),
         }
     }
 
@@ -170,6 +194,21 @@ impl<'a> Prober<'a> {
             "SELECT FROM pg_roles WHERE rolname::text = $1 AND rolsuper AND pg_has_role(oid, 'USAGE')";
         let rows = self.session.query_typed(query, &[(&role, Type::TEXT)]).await;
         Ok(!rows.with_context(|| "could not read the attributes of a role")?.is_empty())
+    }
+
+    /// Whether acting as that role could run another role's code with a superuser's privileges.
+    pub async fn would_escalate(&self, role: &str) -> Result<bool> {
+        if !self.is_superuser(role).await? {
+            return Ok(false);
+        }
+        let rows = self.session.query_typed(OTHERS_OBJECTS, &[]).await;
+        Ok(!rows.with_context(|| "could not read the owners of objects")?.is_empty())
+    }
+
+    /// See [`FURTHER_SCHEMAS`].
+    pub async fn further_schemas(&self, role: &str) -> Result<Vec<String>> {
+        let rows = self.session.query_typed(FURTHER_SCHEMAS, &[(&role, Type::TEXT)]).await;
+        Ok(rows.with_context(|| "could not list the schemas")?.iter().map(|row| row.get(0)).collect())
     }
 
     /// Each as `name=value`.
@@ -256,7 +295,7 @@ impl<'a> Prober<'a> {
         };
         self.session.batch_execute("ROLLBACK").await.with_context(context)?;
         match asked {
-            Ok(rows) => Ok(rows.iter().map(Answer::of).collect()),
+            Ok(rows) => Ok(rows.iter().zip(probes).map(|(row, probe)| Answer::of(row, probe)).collect()),
             Err(error) => {
                 let Some(report) = error.as_db_error() else { return Err(error).with_context(context) };
                 // Other than a missing role or a timeout, this says nothing about the probes.

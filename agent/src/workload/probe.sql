@@ -4,10 +4,11 @@ DECLARE
   probe record;
   setting text;
   is_done boolean;
+  is_prepared boolean;
   state text;
   message text;
-  parameters regtype[];
-  results regtype[];
+  -- Of the parameters, and then of the columns.
+  found_types regtype[];
   output text;
   width int;
 BEGIN
@@ -21,9 +22,11 @@ BEGIN
   END LOOP;
   FOR probe IN
     SELECT * FROM json_to_recordset(query::json)
-      AS p(mode text, sql text, types text, parameters int, max_columns int, setting text, value text)
+      AS p(mode text, sql text, types text, parameters int, is_described boolean, columns int,
+        setting text, value text)
   LOOP
-    is_done := false; state := NULL; message := NULL; parameters := NULL; results := NULL; output := NULL;
+    is_done := false; is_prepared := false;
+    state := NULL; message := NULL; found_types := NULL; output := NULL;
     BEGIN
       IF probe.setting IS NOT NULL THEN
         setting := set_config(probe.setting, probe.value, true);
@@ -38,34 +41,32 @@ BEGIN
           NULL;
         END;
       ELSE
-        EXECUTE 'PREPARE pgleap_probe ' || probe.types || ' AS ' || probe.sql;
-        IF probe.parameters > 0 THEN
-          parameters := (SELECT parameter_types FROM pg_prepared_statement() WHERE name = 'pgleap_probe');
+        -- Before version 16, only the types of parameters can be read. So each column is paired with a parameter.
+        width := probe.columns;
+        FOR pass IN 1..CASE WHEN probe.is_described THEN 2 ELSE 0 END LOOP
+          BEGIN
+            EXECUTE (
+              SELECT format('PREPARE pgleap_probe %s AS WITH q(%s) AS (%s) SELECT %s FROM q', probe.types,
+                string_agg('c' || n, ','), probe.sql,
+                string_agg(format('COALESCE(c%s, $%s)', n, probe.parameters + n), ',') FILTER (WHERE n <= width))
+              FROM generate_series(1, coalesce(width, 1665)) AS n);
+            is_prepared := true;
+            EXIT;
+          EXCEPTION
+            -- Too many names. In any language, the smaller number in the message is that of the columns.
+            WHEN invalid_column_reference THEN
+              width := (SELECT min(number[1]::int) FROM regexp_matches(SQLERRM, '[0-9]+', 'g') AS number);
+            WHEN syntax_error_or_access_rule_violation OR feature_not_supported OR program_limit_exceeded THEN
+              EXIT;
+          END;
+        END LOOP;
+        IF NOT is_prepared THEN
+          EXECUTE 'PREPARE pgleap_probe ' || probe.types || ' AS ' || probe.sql;
+        END IF;
+        IF is_prepared OR probe.parameters > 0 THEN
+          SELECT parameter_types INTO found_types FROM pg_prepared_statement() WHERE name = 'pgleap_probe';
         END IF;
         EXECUTE 'DEALLOCATE pgleap_probe';
-        -- Before version 16, only the types of parameters can be read. So each column is paired with a parameter.
-        IF probe.max_columns > 0 THEN
-          width := NULL;
-          FOR pass IN 1..2 LOOP
-            BEGIN
-              EXECUTE (
-                SELECT format('PREPARE pgleap_probe %s AS WITH q(%s) AS (%s) SELECT %s FROM q', probe.types,
-                  string_agg('c' || n, ','), probe.sql,
-                  string_agg(format('COALESCE(c%s, $%s)', n, probe.parameters + n), ',') FILTER (WHERE n <= width))
-                FROM generate_series(1, coalesce(width, probe.max_columns + 1)) AS n);
-              results := (
-                SELECT ARRAY(SELECT unnest(parameter_types) OFFSET probe.parameters)
-                FROM pg_prepared_statement() WHERE name = 'pgleap_probe');
-              EXECUTE 'DEALLOCATE pgleap_probe';
-            EXCEPTION
-              -- In any language, the smaller number in the message is that of the columns.
-              WHEN invalid_column_reference THEN
-                width := (SELECT min(number[1]::int) FROM regexp_matches(SQLERRM, '[0-9]+', 'g') AS number);
-              WHEN syntax_error_or_access_rule_violation OR feature_not_supported OR program_limit_exceeded THEN
-                EXIT;
-            END;
-          END LOOP;
-        END IF;
       END IF;
       is_done := true;
       RAISE SQLSTATE 'P0000';
@@ -79,6 +80,6 @@ BEGIN
         setting := set_config('lock_timeout', '1ms', true);
       END IF;
     END;
-    RETURN QUERY SELECT state, message, parameters::text[], results::text[], results::oid[], output;
+    RETURN QUERY SELECT state, message, found_types::text[], found_types::oid[], output;
   END LOOP;
 END

@@ -10,6 +10,7 @@ use pgleap_proto::node::Node;
 use pgleap_proto::workload::sample_source_client::SampleSourceClient;
 use pgleap_proto::workload::{Analyze, Measurement, Provide, Run, SampledRead, SamplesRequest, Source};
 use pgleap_proto::{Lsn, MAX_MESSAGE_BYTES};
+use pgleap_system::blocking::off_runtime;
 use pgleap_system::error::{Result, StepError, WithContext};
 use pgleap_system::peer_client;
 use pgleap_workload::effects::{Comparable, Effects, Object};
@@ -148,7 +149,8 @@ pub async fn run(
             request,
             deadline,
         };
-        let measurement = match effects.comparable(&tokens::read(&read.sql)) {
+        let is_safe = !prober.would_escalate(&statement.role).await?;
+        let measurement = match effects.comparable(&tokens::read(&read.sql)).filter(|_| is_safe) {
             Some(comparable) => Box::pin(runner.measure(read, comparable)).await?,
             None => Measurement { is_refused: true, ..Measurement::default() },
         };
@@ -168,7 +170,8 @@ async fn effects(session: &Session) -> Result<Effects> {
         varies: row.get(3),
         text: row.get(4),
     });
-    Ok(Effects::of(&Vec::from_iter(objects)))
+    let objects = Vec::from_iter(objects);
+    off_runtime(move || Ok(Effects::of(&objects))).await
 }
 
 struct Runner<'a> {

@@ -27,6 +27,8 @@ pub(super) struct Routine {
     body: Vec<Token>,
     owner: String,
     is_for_anybody: bool,
+    /// `PUBLIC` may execute it.
+    is_public: bool,
     search_path: Option<String>,
     scope: Scope,
     result_types: Vec<u32>,
@@ -49,6 +51,7 @@ impl Routine {
             body: tokens::read(row.get("body")),
             owner: row.get("owner"),
             is_for_anybody: row.get("is_for_anybody"),
+            is_public: row.get("is_public"),
             search_path: row.get("search_path"),
             scope: Scope { arguments, table: row.get("trigger_table") },
             result_types: row.get("result_types"),
@@ -86,19 +89,28 @@ pub(super) async fn list(prober: &Prober<'_>) -> Result<Vec<Routine>> {
     Ok(routines)
 }
 
+enum Asked {
+    Body,
+    Part(Part),
+    /// Whether the server has this setting.
+    Setting,
+}
+
 /// A probe, and what it belongs to.
 struct Planned<'a> {
     routine: &'a Routine,
-    /// None: the whole body.
-    part: Option<Part>,
+    asked: Asked,
     key: String,
     view: &'a str,
 }
 
 impl Planned<'_> {
     fn failure(&self, answer: Answer) -> Option<PartFailure> {
-        let failure = match (&self.part, answer.failure) {
-            (Some(part), Some(failure)) if part.is_guessed && failure.sqlstate == "42725" => return None,
+        let failure = match (&self.asked, answer.failure) {
+            (Asked::Setting, Some(failure)) if failure.sqlstate == "42501" => return None,
+            (Asked::Part(part), Some(failure)) if part.is_guessed && failure.sqlstate == "42725" => {
+                return None;
+            }
             (_, Some(failure)) => failure,
             (_, None) if answer.result_oids.is_empty() || answer.result_oids == self.routine.result_types => {
                 return None;
@@ -112,7 +124,8 @@ impl Planned<'_> {
             },
         };
         // As a query, so that it gets parameters.
-        let text = self.part.as_ref().map(|part| match parameters::question(&normalized(&part.source)) {
+        let part = if let Asked::Part(part) = &self.asked { Some(part) } else { None };
+        let text = part.map(|part| match parameters::question(&normalized(&part.source)) {
             Some(parameters::Question::Prepare(_)) => normalized(&part.source),
             _ => normalized(&[tokens::read("SELECT"), part.source.clone()].concat()),
         });
@@ -130,26 +143,31 @@ fn probes<'a>(routine: &'a Routine, path: &str, view: &'a str) -> Vec<(Actor, Pr
     let owner = Actor::Role(routine.owner.clone());
     let caller = if routine.is_for_anybody { Actor::Anybody } else { owner.clone() };
     let validate = |language| Probe::run(format!("SELECT pg_catalog.{language}_validator({})", routine.oid));
-    // PL/pgSQL's validator analyzes nothing. That of SQL needs the privilege to execute the function.
+    // PL/pgSQL's validator analyzes nothing. That of SQL needs known types, and the privilege to execute the function.
     let mut found = match routine.is_plpgsql {
-        true => vec![(owner, validate("plpgsql"), None)],
+        true => vec![(owner, validate("plpgsql"), Asked::Body)],
         false => vec![
-            (caller.clone(), validate("fmgr_sql"), None),
-            (caller.clone(), Probe::parse(tokens::write(&routine.body)), None),
+            (caller.clone(), validate("fmgr_sql"), Asked::Body),
+            (caller.clone(), Probe::parse(tokens::write(&routine.body)), Asked::Body),
         ],
     };
-    let parts = if routine.is_plpgsql { plpgsql::parts(&routine.body, &routine.scope) } else { Vec::new() };
+    let is_polymorphic = routine.scope.arguments.iter().any(|(_, kind)| kind.starts_with("any"));
+    let is_analyzed =
+        !routine.is_plpgsql && !is_polymorphic && (routine.is_public || !routine.is_for_anybody);
+    let parts = if is_analyzed { Vec::new() } else { plpgsql::parts(&routine.body, &routine.scope) };
     found.extend(parts.into_iter().map(|part| {
         let probe = Probe::prepare(part.sql.clone(), 0, &[]);
         (
             caller.clone(),
             if part.is_result && !part.is_guessed { probe.describing() } else { probe },
-            Some(part),
+            Asked::Part(part),
         )
     }));
-    let planned = found.into_iter().enumerate().map(|(number, (actor, probe, part))| {
+    let settings = names::settings(&routine.body).into_iter();
+    found.extend(settings.map(|name| (caller.clone(), Probe::setting(&name), Asked::Setting)));
+    let planned = found.into_iter().enumerate().map(|(number, (actor, probe, asked))| {
         let key = digest(&[view, &number.to_string()]);
-        (actor, probe.with_setting("search_path", path), Planned { routine, part, key, view })
+        (actor, probe.with_setting("search_path", path), Planned { routine, asked, key, view })
     });
     planned.collect()
 }
@@ -216,6 +234,7 @@ pub(super) async fn try_all(
             name: Some(RoutineName { database: database.to_owned(), signature: routine.signature.clone() }),
             qualified_name: routine.qualified_name.clone(),
             failures,
+            adapts: names::adapts_to_version(&routine.body),
             uses: used.map(|collision| collision.name.clone()).collect(),
         }
     };

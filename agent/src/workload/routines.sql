@@ -2,7 +2,7 @@
 -- keeps those of its superusers.
 SELECT p.oid, p.oid::regprocedure::text AS signature, proname::text AS name, nspname || '.' || proname AS qualified,
   quote_ident(nspname) AS schema, lanname = 'plpgsql' AS is_plpgsql, prosrc AS body, rolname::text AS owner,
-  rolsuper AND NOT prosecdef AS is_for_anybody,
+  rolsuper AND NOT prosecdef AS is_for_anybody, has_function_privilege('public', p.oid, 'EXECUTE') AS is_public,
   (SELECT option_value FROM pg_options_to_table(proconfig) WHERE option_name = 'search_path') AS search_path,
   coalesce(proargnames, '{}') AS argument_names,
   ARRAY(SELECT format_type(unnest(coalesce(proallargtypes, proargtypes::oid[])), NULL)) AS argument_types,

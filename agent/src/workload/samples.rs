@@ -11,6 +11,7 @@ use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::sql;
 use pgleap_proto::node::Node;
 use pgleap_proto::workload::{ReadName, Sample, SampledRead, Samples, Statement};
+use pgleap_system::blocking::off_runtime;
 use pgleap_system::error::{Result, WithContext};
 use pgleap_workload::effects::is_read;
 use pgleap_workload::statement::{self, fingerprint, normalized, with_values};
@@ -108,6 +109,18 @@ pub async fn take(state_dir: &Path, operation: &str, node: &Node, request: Sampl
     }
     let mut sampler = Sampler::default();
     sampler.watch(node, Duration::from_millis(request.ms.into())).await?;
+    let (state_dir, operation, node) = (state_dir.to_owned(), operation.to_owned(), node.clone());
+    off_runtime(move || complete(sampler, &state_dir, &operation, &node, request.readers)).await
+}
+
+/// Adds the reads in the log, and stores all.
+fn complete(
+    mut sampler: Sampler,
+    state_dir: &Path,
+    operation: &str,
+    node: &Node,
+    readers: Vec<String>,
+) -> Result<Vec<ReadName>> {
     // The review says if there is no log.
     if let Ok((file, format)) = log_file(node) {
         let (text, _) =
@@ -120,6 +133,6 @@ pub async fn take(state_dir: &Path, operation: &str, node: &Node, request: Sampl
         .iter()
         .map(|read| ReadName { id: read.id.clone(), statement: read.statement.clone() })
         .collect();
-    let samples = Sampled(Samples { reads: sampler.reads, readers: request.readers });
+    let samples = Sampled(Samples { reads: sampler.reads, readers });
     records::save_compact(state_dir, operation, &node.name, &samples).map(|()| names)
 }

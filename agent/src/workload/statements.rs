@@ -1,74 +1,156 @@
 //! Prepares, parses and plans the statements of one role.
 
-use pgleap_postgres::sql::literal;
 use pgleap_proto::workload::{Attempt, Failure, Outcome};
 use pgleap_system::error::Result;
-use pgleap_workload::parameters::{Query, Question, is_about_types, question};
+use pgleap_workload::parameters::{Query, Question, is_about_names, is_about_types, question};
 use pgleap_workload::plan;
 
 use super::probe::{Actor, Answer, Probe, Prober};
 
-fn prepare(query: &Query, types: &[String]) -> Probe {
-    let probe = Probe::prepare(query.text(types), query.parameters(), types);
-    if query.has_computed_columns() { probe.describing() } else { probe }
+/// Plans in one transaction. Planning runs users' functions, and one that takes too long loses them all.
+const PLAN_BATCH: usize = 10;
+
+/// A statement, with the best answer so far.
+struct Tried<'a> {
+    attempt: &'a Attempt,
+    /// None: the text is not one statement.
+    question: Option<Question>,
+    /// Empty: the role's.
+    search_path: String,
+    answer: Answer,
 }
 
-/// The outcomes, in the order of the attempts.
+impl Tried<'_> {
+    fn query(&self) -> Option<&Query> {
+        if let Some(Question::Prepare(query)) = &self.question { Some(query) } else { None }
+    }
+
+    fn probe(&self, types: &[String]) -> Probe {
+        self.with_path(match &self.question {
+            Some(Question::Prepare(query)) => {
+                let probe = Probe::prepare(query.text(types), query.parameters(), types);
+                if query.has_computed_columns() { probe.describing() } else { probe }
+            }
+            Some(Question::Parse(text)) => Probe::parse(text.clone()),
+            Some(Question::Setting(name)) => Probe::setting(name),
+            None => Probe::parse(String::new()),
+        })
+    }
+
+    /// None: no plan is wanted, or possible.
+    fn explain(&self) -> Option<Probe> {
+        let query = self.query().filter(|_| self.attempt.wants_plan && self.answer.failure.is_none())?;
+        let text = query.with_unknown_values(&self.answer.parameter_types);
+        Some(self.with_path(Probe::run(format!("EXPLAIN (FORMAT JSON, VERBOSE) {text}"))))
+    }
+
+    fn with_path(&self, probe: Probe) -> Probe {
+        if self.search_path.is_empty() { probe } else { probe.with_setting("search_path", &self.search_path) }
+    }
+
+    fn has_failed(&self, how: fn(&Failure) -> bool) -> bool {
+        self.query().is_some() && self.answer.failure.as_ref().is_some_and(how)
+    }
+
+    fn into_outcome(self) -> Outcome {
+        let malformed =
+            || Failure { sqlstate: "42601".to_owned(), message: "not a single statement".to_owned() };
+        Outcome {
+            failure: if self.question.is_some() { self.answer.failure } else { Some(malformed()) },
+            parameter_types: self.answer.parameter_types,
+            result_types: self.answer.result_types,
+            search_path: self.search_path,
+            plan: None,
+        }
+    }
+}
+
+struct Asker<'a> {
+    prober: &'a Prober<'a>,
+    role: &'a str,
+    actor: Actor,
+    settings: Vec<String>,
+}
+
+impl Asker<'_> {
+    async fn ask(&self, probes: &[Probe]) -> Result<Vec<Answer>> {
+        self.prober.ask(&self.actor, &self.settings, probes).await
+    }
+
+    /// A client may have set a `search_path` of its own.
+    async fn widen_path(&self, all: &mut [Tried<'_>]) -> Result<()> {
+        let mut open = Vec::from_iter(all.iter_mut().filter(|one| one.has_failed(is_about_names)));
+        if open.is_empty() {
+            return Ok(());
+        }
+        let own = self.settings.iter().find_map(|setting| setting.strip_prefix("search_path="));
+        let own = Vec::from_iter(own.filter(|path| !path.is_empty()).map(str::to_owned));
+        let path = [own, self.prober.further_schemas(self.role).await?].concat().join(", ");
+        let probes = Vec::from_iter(open.iter().map(|one| one.probe(&[]).with_setting("search_path", &path)));
+        for (one, answer) in open.iter_mut().zip(self.ask(&probes).await?) {
+            if answer.failure != one.answer.failure {
+                one.search_path.clone_from(&path);
+                one.answer = answer;
+            }
+        }
+        Ok(())
+    }
+
+    async fn guess_types(&self, all: &mut [Tried<'_>]) -> Result<()> {
+        let untyped = all.iter_mut().filter(|one| one.has_failed(is_about_types));
+        let mut open =
+            Vec::from_iter(untyped.filter_map(|one| Some((one.query()?.guesses().into_iter(), one))));
+        loop {
+            open.retain(|(guesses, one)| guesses.len() > 0 && one.answer.failure.is_some());
+            if open.is_empty() {
+                return Ok(());
+            }
+            let probes = Vec::from_iter(
+                open.iter_mut().map(|(guesses, one)| one.probe(&guesses.next().unwrap_or_default())),
+            );
+            for ((_, one), answer) in open.iter_mut().zip(self.ask(&probes).await?) {
+                if answer.failure.is_none() {
+                    one.answer = answer;
+                }
+            }
+        }
+    }
+}
+
+/// The outcomes, in the order of the attempts. Only the source searches for a way to prepare a statement.
 pub(super) async fn try_all(prober: &Prober<'_>, role: &str, attempts: &[&Attempt]) -> Result<Vec<Outcome>> {
     // A superuser's statement may name a table to which its owner has attached code since.
     let actor = if prober.is_superuser(role).await? { Actor::Anybody } else { Actor::Role(role.to_owned()) };
-    let settings = prober.settings(role).await?;
-    let questions = Vec::from_iter(attempts.iter().map(|one| question(&one.statement.as_ref()?.text)));
-    let probes = questions.iter().zip(attempts).map(|(question, attempt)| match question {
-        Some(Question::Prepare(query)) => prepare(query, &attempt.parameter_types),
-        Some(Question::Parse(text)) => Probe::parse(text.clone()),
-        Some(Question::Setting(name)) => {
-            Probe::run(format!("SELECT pg_catalog.current_setting({}) = ''", literal(name)))
-        }
-        None => Probe::parse(String::new()),
-    });
-    let mut answers = prober.ask(&actor, &settings, &Vec::from_iter(probes)).await?;
-
-    let queries = questions.iter().enumerate().filter_map(|(at, question)| match question {
-        Some(Question::Prepare(query)) => Some((at, query)),
-        _ => None,
-    });
-    let untyped = queries.clone().filter(|(at, _)| {
-        attempts[*at].parameter_types.is_empty() && answers[*at].failure.as_ref().is_some_and(is_about_types)
-    });
-    let mut untyped = Vec::from_iter(untyped.map(|(at, query)| (at, query, query.guesses().into_iter())));
-    loop {
-        let guessed = untyped.iter_mut().filter(|(at, ..)| answers[*at].failure.is_some());
-        let (places, probes): (Vec<usize>, Vec<Probe>) =
-            guessed.filter_map(|(at, query, guesses)| Some((*at, prepare(query, &guesses.next()?)))).unzip();
-        if probes.is_empty() {
-            break;
-        }
-        let found = places.into_iter().zip(prober.ask(&actor, &settings, &probes).await?);
-        found.filter(|(_, answer)| answer.failure.is_none()).for_each(|(at, answer)| answers[at] = answer);
+    let asker = Asker { prober, role, actor, settings: prober.settings(role).await? };
+    let mut all = Vec::from_iter(attempts.iter().map(|attempt| Tried {
+        attempt,
+        question: attempt.statement.as_ref().and_then(|statement| question(&statement.text)),
+        search_path: attempt.search_path.clone(),
+        answer: Answer::default(),
+    }));
+    let probes = Vec::from_iter(all.iter().map(|one| one.probe(&one.attempt.parameter_types)));
+    let answers = asker.ask(&probes).await?;
+    all.iter_mut().zip(answers).for_each(|(one, answer)| one.answer = answer);
+    if attempts.iter().all(|attempt| !attempt.works_on_source) {
+        asker.widen_path(&mut all).await?;
+        asker.guess_types(&mut all).await?;
     }
 
-    let mut outcomes = Vec::from_iter(
-        answers.into_iter().zip(&questions).map(|(answer, question)| outcome(answer, question.is_some())),
-    );
-    for (at, query) in queries.filter(|(at, _)| attempts[*at].wants_plan) {
-        if outcomes[at].failure.is_none() {
-            let text = query.with_unknown_values(&outcomes[at].parameter_types);
-            // Each alone, because planning runs users' functions, which may take any time.
-            let explain = Probe::run(format!("EXPLAIN (FORMAT JSON, VERBOSE) {text}"));
-            let answer = prober.ask_once(&Actor::Role(role.to_owned()), &settings, &[&explain]).await?.pop();
-            outcomes[at].plan = answer.filter(|one| one.failure.is_none()).map(|one| plan::read(&one.json()));
+    // A plan needs the privileges on the tables, which the stand-in lacks.
+    let is_planned = attempts.iter().any(|attempt| attempt.wants_plan);
+    let planner = if is_planned && !prober.would_escalate(role).await? {
+        Actor::Role(role.to_owned())
+    } else {
+        asker.actor
+    };
+    let explains = all.iter().enumerate().filter_map(|(at, one)| Some((at, one.explain()?)));
+    let (places, explains): (Vec<usize>, Vec<Probe>) = explains.unzip();
+    let mut outcomes = Vec::from_iter(all.into_iter().map(Tried::into_outcome));
+    for (places, explains) in places.chunks(PLAN_BATCH).zip(explains.chunks(PLAN_BATCH)) {
+        let answers = prober.ask_once(&planner, &asker.settings, &Vec::from_iter(explains)).await?;
+        for (at, answer) in places.iter().zip(answers) {
+            outcomes[*at].plan = answer.failure.is_none().then(|| plan::read(&answer.json()));
         }
     }
     Ok(outcomes)
-}
-
-fn outcome(answer: Answer, is_statement: bool) -> Outcome {
-    let malformed = || Failure { sqlstate: "42601".to_owned(), message: "not a single statement".to_owned() };
-    Outcome {
-        failure: if is_statement { answer.failure } else { Some(malformed()) },
-        parameter_types: answer.parameter_types,
-        result_types: answer.result_types,
-        plan: None,
-    }
 }

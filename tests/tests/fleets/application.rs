@@ -4,6 +4,7 @@
 //! - `check` and `statements` name each statement, function and name that breaks, and nothing else;
 //! - those block a switchover until they are accepted by name, and no constant reaches the coordinator;
 //! - a function that is fixed for the new version blocks the rollback, and a new setting does not;
+//! - a waiver can be added during the operation, and a rehearsal fails if its SQL does;
 //! - planted regressions are found in clients' traffic and in sampled reads, which never act.
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use pgleap_proto::fleet::CompareStatementsReply;
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::workload::concern::Kind;
 use pgleap_proto::workload::{Concern, Review};
+use pgleap_tests::harness::browser::Browser;
 use pgleap_tests::harness::eventually;
 use pgleap_tests::harness::postgres::{APP, Server, connect};
 use pgleap_tests::scenario::{LIMIT, Scenario, TABLESPACE};
@@ -22,7 +24,10 @@ use pgleap_tests::switching::{self, ACCEPT_WATCHED, Side, repair};
 use tokio_postgres::Config;
 
 /// Statements that work on both versions, in the forms that normalization makes hard to prepare.
-const FINE: [&str; 12] = [
+const FINE: [&str; 15] = [
+    "SELECT date_trunc('day', at), count(*) FROM fine.item WHERE id = ANY (ARRAY[1, 2]) GROUP BY date_trunc('day', at)",
+    "SET search_path = fine; SELECT id FROM item WHERE id = 1; RESET search_path",
+    "DO $$ BEGIN PERFORM FROM fine.item WHERE kind = 'canary'; END $$",
     "/* canary */ SELECT kind FROM fine.item WHERE id IN (1, 2, 3)",
     "SELECT pg_catalog.count(*) FROM fine.item WHERE kind = 'canary'AND at > now() - interval '1 day'",
     "SELECT k FROM fine.part WHERE k = 5",
@@ -43,16 +48,18 @@ const BREAKING: [(&str, Kind); 4] = [
     ("SELECT max(json_value(kind)) FROM fine.item", Kind::Fails),
     ("SELECT checkpoints_timed FROM pg_stat_bgwriter", Kind::Fails),
 ];
-const BREAKING_FROM_11: [(&str, Kind); 4] = [
+const BREAKING_FROM_11: [(&str, Kind); 5] = [
     ("SELECT count(*) FROM fine.item WHERE id = 1AND kind IS NULL", Kind::Fails),
     ("SELECT adsrc FROM pg_catalog.pg_attrdef WHERE adrelid = 1", Kind::Fails),
     ("SELECT max(extract(epoch FROM at)) FROM fine.item", Kind::OtherTypes),
+    ("SELECT consrc FROM pg_constraint", Kind::Fails),
     ("SET operator_precedence_warning = off", Kind::Fails),
 ];
-const OBJECTS: [&str; 10] = [
+const OBJECTS: [&str; 11] = [
     "shop.breaks.change.system_user",
     "shop.breaks.checkpoints",
     "shop.breaks.describe",
+    "shop.breaks.for_exporter",
     "shop.breaks.of_superuser",
     "shop.breaks.percent",
     "shop.breaks.shards",
@@ -61,6 +68,8 @@ const OBJECTS: [&str; 10] = [
     "shop.public.array_sort",
     "shop.public.json_value",
 ];
+const OBJECTS_FROM_11: [&str; 4] =
+    ["shop.breaks.ages", "shop.breaks.classify", "shop.breaks.kept_wal", "shop.breaks.polymorphic"];
 const INLINED: &str =
     "WITH due AS (SELECT id, filler FROM fine.job WHERE state = 49) SELECT id FROM due ORDER BY id LIMIT 1";
 const NEEDS_ATTENTION: i32 = 7;
@@ -142,6 +151,11 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
     ensure!(warned("search-path").concat().contains("breaks.shards"), "{:?}", warned("search-path"));
     ensure!(warned("role-administration").concat().contains("TO provisioner WITH ADMIN"), "{}", ran.text());
     ensure!(!ran.text().contains("canary"), "{}", ran.text());
+    let uri = format!("postgresql://postgres@:{}/postgres?host={}", old.port, old.socket_dir.display());
+    let alone = scenario.fleet.pgleap(&["check", &uri, "--to", "18"]).await?.text();
+    for part in ["breaks.shards", "provisioner", "need a server of the new version"] {
+        ensure!(alone.contains(part), "no {part}: {alone}");
+    }
 
     scenario.prepare_for_switchover().await?;
     let (reply, review) = statements(&scenario, &[]).await?;
@@ -152,6 +166,16 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
         "{:#?}",
         Vec::from_iter(reply.statements.iter().filter(|one| !one.problem.is_empty()))
     );
+
+    let browser = Browser::start(&scenario.fleet.base).await?;
+    browser.open(&scenario.fleet.web_link("operator", 1).await?).await?;
+    browser.press("Log in as operator alice").await?;
+    browser.open(&format!("https://{}/clusters/{name}", scenario.fleet.web_address(1))).await?;
+    browser.shows(&format!("tried on 18: {} findings", OBJECTS.len() + BREAKING.len())).await?;
+    browser
+        .find("//details[contains(summary, 'breaks.checkpoints') and contains(., 'SQLSTATE 42703')]")
+        .await?;
+    drop(browser);
 
     // What was collected outlasts a reset, until the operator discards it.
     scenario.fleet.old.nodes[1].execute("shop", "SELECT pg_stat_statements_reset()").await?;
@@ -164,7 +188,7 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
     // A fix removes the findings of the object, and of all that use it.
     let fixes = "ALTER TABLE breaks.change RENAME \"system_user\" TO author; ALTER FUNCTION public.array_sort RENAME TO distinct_sort; \
         DROP MATERIALIZED VIEW breaks.shards; ALTER FUNCTION breaks.percent SET search_path = public; \
-        DROP FUNCTION \"json_value\", breaks.describe, breaks.of_superuser";
+        DROP FUNCTION \"json_value\", breaks.describe, breaks.for_exporter, breaks.of_superuser";
     old.execute("shop", fixes).await?;
     scenario.drain(Side::Old).await?;
     let (_, review) = statements(&scenario, &[]).await?;
@@ -211,16 +235,22 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
 async fn version_11_has_true_plans_and_more_that_breaks() -> Result<()> {
     let mut scenario =
         begin("11", concat!(include_str!("application.sql"), include_str!("application_11.sql"))).await?;
-    let breaking = [BREAKING, BREAKING_FROM_11].concat();
+    let breaking = [&BREAKING[..], &BREAKING_FROM_11].concat();
     let old = scenario.leader(Side::Old).clone();
-    run_on(&old, &[&FINE[..], &Vec::from_iter(breaking.iter().map(|(text, _)| *text)), &[INLINED]].concat())
-        .await?;
+    let sent = breaking.iter().map(|(text, _)| match text.contains("consrc") {
+        true => "DO $$ BEGIN PERFORM consrc FROM pg_constraint; END $$",
+        false => text,
+    });
+    run_on(&old, &[&FINE[..], &Vec::from_iter(sent), &[INLINED]].concat()).await?;
     let (findings, _) = scenario.fleet.check(&[]).await?;
     ensure!(findings.iter().any(|one| one.message.contains("jit: off -> on")), "{findings:#?}");
     scenario.prepare_for_switchover().await?;
 
     let (reply, review) = statements(&scenario, &[]).await?;
-    expect(&review, &breaking, &[&OBJECTS[..], &["shop.breaks.ages", "shop.breaks.classify"]].concat())?;
+    expect(&review, &breaking, &[&OBJECTS[..], &OBJECTS_FROM_11].concat())?;
+    ensure!(review.findings.iter().any(|one| one.id == "shop.fine.adapting" && one.is_tools), "{review:#?}");
+    let others = Vec::from_iter(reply.statements.iter().filter(|one| one.text.contains("relhasoids")));
+    ensure!(others.is_empty(), "pgleap's own statements: {others:#?}");
     let changed = |start: &str| {
         reply
             .statements
@@ -237,6 +267,22 @@ async fn version_11_has_true_plans_and_more_that_breaks() -> Result<()> {
     idle.batch_execute(INLINED).await?;
     let (_, review) = statements(&scenario, &["--sample", "20s"]).await?;
     about(&review, "WITH due", Kind::Slower)?;
+    drop(idle);
+
+    scenario.fleet.file.waivers.push("statements".to_owned());
+    scenario.fleet.apply().await?;
+    let (code, text) = switch(&scenario, "switchover", "reads").await?;
+    ensure!(code == 0, "{text}");
+    scenario.fleet.file.waivers.pop();
+    scenario.fleet.apply().await?;
+    let new = scenario.leader(Side::New).clone();
+    let first_aid = "ALTER FUNCTION fine.backends() SET enable_memoize = off; \
+        CREATE FUNCTION fine.one() RETURNS int SET enable_async_append TO 'off' SET work_mem = '1MB' LANGUAGE sql AS 'SELECT 1'";
+    run_on(&new, &Vec::from_iter(first_aid.split(';'))).await?;
+    let (code, text) = switch(&scenario, "reverse", "reads").await?;
+    ensure!(code == 0, "{text}");
+    let settings = old.value("shop", "SELECT proconfig::text FROM pg_proc WHERE proname = 'one'").await?;
+    ensure!(settings.as_deref() == Some("{work_mem=1MB}"), "{settings:?}");
     scenario.fleet.passed();
     Ok(())
 }
@@ -250,6 +296,7 @@ const READS: [&str; 6] = [
     "SELECT sum(n) FROM s.hidden WHERE array_sort(ARRAY[n]) = '{7}'",
     "SELECT sum(n) FROM s.unchanged WHERE n = 7 AND 'canary' <> ''",
 ];
+const FUNCTIONS: &str = "SELECT 1 FROM pg_proc WHERE proname ~ '^run_as_[0-9a-f]{10}$'";
 const ACTING: &str = "SELECT * FROM s.locking";
 const OTHER_ANSWER: &str = "SELECT array_sort('{2,2}'::int[])";
 
@@ -317,7 +364,16 @@ async fn regressions_are_found_in_traffic_and_with_real_values() -> Result<()> {
         idle.push(connect(&standby).await?);
         idle[idle.len() - 1].batch_execute(read).await?;
     }
-    let (_, review) = statements(&scenario, &["--sample", "40s"]).await?;
+    statements(&scenario, &["--sample", "40s"]).await?;
+    // The result outlasts a coordinator, and the next one removes what that has left.
+    let interrupted = scenario.fleet.begin(&["statements", &name, "--sample", "40s"]);
+    let primary = scenario.leader(Side::Old).clone();
+    primary.until("shop", FUNCTIONS).await?;
+    scenario.fleet.kill_coordinator();
+    drop(interrupted);
+    scenario.fleet.start_coordinator().await?;
+    primary.until("shop", &format!("SELECT 1 WHERE NOT EXISTS ({FUNCTIONS})")).await?;
+    let (_, review) = statements(&scenario, &[]).await?;
     let sampled = Review {
         findings: review
             .findings
@@ -336,14 +392,30 @@ async fn regressions_are_found_in_traffic_and_with_real_values() -> Result<()> {
     about(&review, "SELECT array_sort", Kind::OtherAnswer)?;
     ensure!(review.findings.iter().all(|one| !one.text.contains("unchanged")), "{review:#?}");
     ensure!(review.gaps.concat().contains("1 read that may write or act"), "{:?}", review.gaps);
-    for server in scenario.fleet.old.nodes.iter().chain(&scenario.fleet.new) {
-        let left = server.value("shop", "SELECT count(*)::text FROM pg_proc WHERE proname ~ '^run_as_[0-9a-f]{10}$' AND NOT pg_is_in_recovery()").await?;
-        ensure!(left.as_deref() == Some("0"), "functions remain on {}", server.name);
-    }
+    new.until("shop", &format!("SELECT 1 WHERE NOT EXISTS ({FUNCTIONS})")).await?;
     let log = std::fs::read_to_string(
         scenario.fleet.base.join("log").join(format!("postgres-{}.log", scenario.fleet.old.nodes[1].name)),
     )?;
     ensure!(log.matches("acted for").count() == 1, "{log}");
+    scenario.fleet.passed();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rehearsal_fails_with_its_sql() -> Result<()> {
+    let mut scenario = begin("15", "CREATE EXTENSION pg_stat_statements").await?;
+    let file = scenario.fleet.base.join("exporter.sql");
+    scenario.fleet.base.user.write(&file, BREAKING[3].0, 0o644)?;
+    let (name, file) = (&scenario.fleet.name, file.to_string_lossy());
+    let options =
+        ["--yes", "--accept-warnings", "--accept", switching::ACCEPT, "--database", "shop", "--sql", &file];
+    let ran = scenario.fleet.pgleap(&[&["rehearse", name], &options[..]].concat()).await?;
+    ensure!(
+        ran.code == NEEDS_ATTENTION && ran.text().contains("checkpoints_timed"),
+        "{}: {}",
+        ran.code,
+        ran.text()
+    );
     scenario.fleet.passed();
     Ok(())
 }

@@ -14,6 +14,8 @@ CREATE FUNCTION breaks.of_superuser() RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
   RETURN (SELECT buffers_backend FROM pg_stat_bgwriter, fine.item);
 END $$;
+CREATE FUNCTION breaks.for_exporter() RETURNS bigint LANGUAGE sql AS $$ SELECT buffers_backend FROM pg_stat_bgwriter $$;
+REVOKE ALL ON FUNCTION breaks.for_exporter FROM PUBLIC;
 
 SET ROLE app;
 CREATE TABLE fine.item (id int PRIMARY KEY, kind text, at timestamptz DEFAULT '2020-01-01', tags int[]);

@@ -10,11 +10,12 @@ use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::agent::peer_client::PeerClient;
 use pgleap_proto::agent::{SchemaSnapshotReply, SchemaSnapshotRequest};
 use pgleap_proto::node::Node;
+use pgleap_system::blocking::off_runtime;
 use pgleap_system::error::{Result, StepError, WithContext, required};
 use pgleap_system::peer_client;
 use tonic::transport::Channel;
 
-use super::kept::{self, SchemaSnapshot, off_runtime};
+use super::kept::{self, SchemaSnapshot};
 
 /// The most bytes in one reply.
 const CHUNK_BYTES: u64 = 1024 * 1024;

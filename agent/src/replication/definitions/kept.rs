@@ -9,8 +9,9 @@ use pgleap_host::state::records::{self, Record};
 use pgleap_postgres::sql;
 use pgleap_proto::agent::definitions_request::State;
 use pgleap_proto::node::Node;
+use pgleap_system::blocking::off_runtime;
 use pgleap_system::context::Context;
-use pgleap_system::error::{Result, StepError, WithContext};
+use pgleap_system::error::{Result, WithContext};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -81,15 +82,6 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
         records::save_compact(&state_dir, &operation, &name, &SchemaSnapshot(found.into_iter().collect()))
     })
     .await
-}
-
-/// Files of large databases have tens of megabytes, so they are written and read beside the runtime's
-/// threads.
-pub(super) async fn off_runtime<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| StepError::unspecified(format!("the agent is shutting down: {error}")))?
 }
 
 /// Whether a snapshot exists for this state.

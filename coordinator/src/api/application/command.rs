@@ -80,18 +80,20 @@ impl Api {
         let superuser = &topology.leader(writer).what.superuser;
         let given = given.iter().map(|one| {
             let role = if one.role.is_empty() { superuser } else { &one.role };
-            statement::of(&one.database, role, &tokens::read(&one.text))
+            Statement {
+                is_nested: one.is_nested,
+                ..statement::of(&one.database, role, &tokens::read(&one.text))
+            }
         });
         let top = if top == 0 { DEFAULT_PLANS } else { top } as usize;
-        let wish = Wish { top, given: given.collect(), forget, is_background: false };
+        let wish = Wish { top, given: given.collect(), forget, ..Wish::default() };
         let mut reviewed = Box::pin(self.review(operation, topology, wish)).await?;
         if sample_seconds > 0 {
             let workload = if writer == Side::Old { &reviewed.old } else { &reviewed.new };
             let budget = Duration::from_secs(sample_seconds.into());
             let sampled =
                 Box::pin(self.compare_reads(operation, topology, budget, &workload.statements)).await?;
-            self.reviews.of(operation).kept().sampled = sampled;
-            let again = Wish { top, is_background: true, ..Wish::default() };
+            let again = Wish { top, is_background: true, sampled: Some(sampled), ..Wish::default() };
             reviewed = Box::pin(self.review(operation, topology, again)).await?;
         }
         self.record_review(operation, &reviewed.review).await;

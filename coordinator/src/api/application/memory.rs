@@ -1,12 +1,12 @@
 //! What this coordinator remembers of each operation's reviews. A switchover relies on none of it, except that it does not
-//! forget a finding. The agents keep the statements.
+//! forget a finding. The agents keep the statements, and the results of sampled reads.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pgleap_core::state::{Operation, State};
-use pgleap_proto::workload::{Concern, Review, Statement, TrialResult};
+use pgleap_proto::workload::{Review, Statement, TrialResult};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -27,8 +27,8 @@ pub(super) struct Memory {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Latest {
     pub review: Option<(Instant, Arc<Review>)>,
-    /// Of the latest attempt.
-    pub error: Option<String>,
+    /// Since when every attempt has failed, and the error of the latest.
+    pub error: Option<(Instant, String)>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -37,18 +37,8 @@ pub(super) struct Kept {
     pub source: TrialResult,
     /// Those with findings, in case their node becomes unreachable.
     pub suspects: Vec<Statement>,
-    pub sampled: Sampled,
     /// The findings that the report has.
-    pub recorded: Option<Vec<String>>,
-}
-
-/// What the latest reads with real values have shown.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Sampled {
-    pub findings: Vec<Concern>,
-    /// Statements that ran on both clusters.
-    pub compared: u32,
-    pub gaps: Vec<String>,
+    pub recorded: Option<BTreeSet<String>>,
 }
 
 impl Reviews {
@@ -72,6 +62,13 @@ impl Memory {
 
     pub fn review(&self) -> Option<Arc<Review>> {
         self.latest.borrow().review.clone().map(|(_, review)| review)
+    }
+
+    pub fn fail(&self, error: String) {
+        self.latest.send_modify(|latest| {
+            let since = latest.error.take().map_or_else(Instant::now, |(since, _)| since);
+            latest.error = Some((since, error));
+        });
     }
 
     pub fn publish(&self, review: &Review) {

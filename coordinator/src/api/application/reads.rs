@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use pgleap_common::units::count;
 use pgleap_core::plan::{OnHost, Side, TrafficTopology};
 use pgleap_core::state::Operation;
@@ -12,13 +12,12 @@ use pgleap_proto::node::Node;
 use pgleap_proto::workload::concern::Kind;
 use pgleap_proto::workload::reads_request::Stage;
 use pgleap_proto::workload::{
-    Analyze, Concern, Measurement, Provide, ReadName, ReadsReply, ReadsRequest, Run, Sample, Source,
-    Statement,
+    Analyze, Concern, Measurement, Provide, ReadName, ReadsReply, ReadsRequest, Run, Sample, SampledResult,
+    Source, Statement,
 };
 use pgleap_workload::reads::{Round, helpful_settings, is_restored, share};
 use tokio::time::Instant;
 
-use super::memory::Sampled;
 use super::review::databases;
 use crate::api::Api;
 use crate::driver::{AgentCalls, greet, wait_until_applied};
@@ -53,7 +52,7 @@ impl Api {
         topology: &TrafficTopology,
         budget: Duration,
         workload: &[Statement],
-    ) -> Result<Sampled, Diagnostic> {
+    ) -> Result<SampledResult, Diagnostic> {
         let writer = operation.traffic.writer;
         let standbys = |side| self.standbys(operation, topology, side).0;
         // The subscriber's primary serves no client.
@@ -67,31 +66,52 @@ impl Api {
             .with_detail("They never run on the primary that accepts writes.")
         })?;
         let memory = self.reviews.of(operation);
-        let _alone = memory
-            .sampling
-            .try_lock()
-            .map_err(|_| Diagnostic::unspecified("sampled reads are already running"))?;
+        let _alone = memory.sampling.lock().await;
         let sources = [vec![topology.leader(writer)], standbys(writer)].concat();
         let comparison =
             Comparison { api: self, operation, topology, sources, old, new, share: budget / SHARES };
         let result = Box::pin(comparison.run(workload)).await;
-        let removed = Box::pin(comparison.clean_up()).await;
+        let removed = Box::pin(self.remove_samples(operation, topology, &comparison.sources)).await;
         result.and_then(|sampled| removed.map(|()| sampled))
+    }
+
+    /// Drops the functions, and then the samples of these nodes, which show that something remains.
+    pub(super) async fn remove_samples(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        nodes: &[&OnHost<Node>],
+    ) -> Result<(), Diagnostic> {
+        let call = |at, stage| Box::pin(self.call_reads(operation, topology, at, stage, Duration::ZERO));
+        let no_functions =
+            || Stage::Provide(Provide { databases: databases(topology), ..Provide::default() });
+        try_join_all([&topology.old, &topology.new].map(|at| call(at, no_functions()))).await?;
+        try_join_all(nodes.iter().map(|at| call(at, Stage::Sample(Sample::default())))).await.map(drop)
+    }
+
+    async fn call_reads(
+        &self,
+        operation: &Operation,
+        topology: &TrafficTopology,
+        at: &OnHost<Node>,
+        stage: Stage,
+        budget: Duration,
+    ) -> Result<ReadsReply, Diagnostic> {
+        greet(&self.raft, &self.agents, "coordinator", at).await.map_err(|error| error.diagnostic())?;
+        let request = ReadsRequest {
+            node: Some(at.what.clone()),
+            operation: operation.id.clone(),
+            schema: topology.cluster.tag.clone(),
+            stage: Some(stage),
+        };
+        let call = |mut client: AgentCalls| async move { client.reads(request).await };
+        Ok(Box::pin(self.call_node(at, budget + CALL_MARGIN, call)).await?.into_inner())
     }
 }
 
 impl Comparison<'_> {
     async fn call(&self, at: &OnHost<Node>, stage: Stage) -> Result<ReadsReply, Diagnostic> {
-        let api = self.api;
-        greet(&api.raft, &api.agents, "coordinator", at).await.map_err(|error| error.diagnostic())?;
-        let request = ReadsRequest {
-            node: Some(at.what.clone()),
-            operation: self.operation.id.clone(),
-            schema: self.topology.cluster.tag.clone(),
-            stage: Some(stage),
-        };
-        let call = |mut client: AgentCalls| async move { client.reads(request).await };
-        Ok(Box::pin(api.call_node(at, self.share + CALL_MARGIN, call)).await?.into_inner())
+        Box::pin(self.api.call_reads(self.operation, self.topology, at, stage, self.share)).await
     }
 
     /// Returns the position that the cluster's standby has to reach.
@@ -102,15 +122,6 @@ impl Comparison<'_> {
             waits_for_subscriber: false,
         };
         Ok(self.call(self.topology.leader(side), Stage::Provide(provide)).await?.lsn)
-    }
-
-    async fn clean_up(&self) -> Result<(), Diagnostic> {
-        let samples =
-            join_all(self.sources.iter().map(|at| self.call(at, Stage::Sample(Sample::default())))).await;
-        let functions = join_all([Side::Old, Side::New].map(|side| self.provide(side, &[]))).await;
-        let mut errors =
-            samples.into_iter().filter_map(Result::err).chain(functions.into_iter().filter_map(Result::err));
-        errors.next().map_or(Ok(()), Err)
     }
 
     fn timeout_ms(&self) -> u32 {
@@ -176,7 +187,7 @@ impl Comparison<'_> {
         Ok(Measured { writer, first, other, again, timeout_ms: self.timeout_ms() })
     }
 
-    async fn run(&self, workload: &[Statement]) -> Result<Sampled, Diagnostic> {
+    async fn run(&self, workload: &[Statement]) -> Result<SampledResult, Diagnostic> {
         let sample = Sample {
             ms: milliseconds(self.share.min(MAX_SAMPLING)),
             readers: vec![self.old.host.clone(), self.new.host.clone()],
@@ -197,10 +208,14 @@ impl Comparison<'_> {
         let compared = distinct(&|read| first.of(read).is_some_and(|round| round.is_compared()));
         let refused = distinct(&|read| first.first.get(&read.id).is_some_and(|one| one.is_refused));
         let others = distinct(&|_| true).saturating_sub(compared + refused);
-        let mut sampled =
-            Sampled { compared: u32::try_from(compared).unwrap_or(u32::MAX), ..Sampled::default() };
-        for (number, why) in [(refused, "may write or act"), (others, "failed, or did not fit into the time")]
-        {
+        let mut sampled = SampledResult {
+            compared: u32::try_from(compared).unwrap_or(u32::MAX),
+            ..SampledResult::default()
+        };
+        for (number, why) in [
+            (refused, "may write or act, or run other roles' code as a superuser"),
+            (others, "failed, or did not fit into the time"),
+        ] {
             sampled.gaps.extend((number > 0).then(|| {
                 format!("not compared with real values: {} that {why}", count(number, "read", "reads"))
             }));

@@ -10,7 +10,9 @@ use pgleap_proto::Diagnostic;
 use pgleap_proto::node::Node;
 use pgleap_proto::step::action::Kind as Step;
 use pgleap_proto::workload::concern::Kind;
-use pgleap_proto::workload::{CollectRequest, Concern, Review, Statement, TrialResult, Workload};
+use pgleap_proto::workload::{
+    CollectRequest, Concern, Plan, Review, SampledResult, Statement, TrialResult, Workload,
+};
 use pgleap_workload::{report, traffic};
 use tokio::time::Instant;
 
@@ -29,6 +31,8 @@ pub(in crate::api) struct Wish {
     pub given: Vec<Statement>,
     /// First discard what was collected.
     pub forget: bool,
+    /// Replaces the result that the agents keep.
+    pub sampled: Option<SampledResult>,
 }
 
 /// A review with its evidence.
@@ -38,6 +42,8 @@ pub(in crate::api) struct Reviewed {
     pub(super) new: Workload,
     pub(super) source: TrialResult,
     pub(super) target: TrialResult,
+    /// The nodes whose agents have sampled values.
+    pub(super) with_samples: Vec<OnHost<Node>>,
 }
 
 #[derive(Default)]
@@ -45,6 +51,8 @@ struct Collected {
     workload: Workload,
     gaps: BTreeSet<String>,
     lacks_a_node: bool,
+    sampled: SampledResult,
+    with_samples: Vec<OnHost<Node>>,
 }
 
 impl Api {
@@ -105,14 +113,15 @@ impl Api {
         kept.suspects = statements.iter().filter(|one| suspects.contains(&one.id)).cloned().collect();
         kept.source = TrialResult { routines: Vec::new(), ..source.clone() };
         kept.source.statements.retain(|id, _| !suspects.contains(id));
-        kept.sampled.findings.iter().for_each(|one| report::add(&mut review.findings, one.clone()));
-        review.gaps.extend(kept.sampled.gaps.iter().cloned());
+        writers.sampled.findings.iter().for_each(|one| report::add(&mut review.findings, one.clone()));
+        review.gaps.extend(writers.sampled.gaps.iter().cloned());
         report::sort(&mut review.findings);
         let coverage = review.coverage.get_or_insert_default();
         coverage.in_traffic = in_traffic;
-        coverage.reads = kept.sampled.compared;
+        coverage.reads = writers.sampled.compared;
         memory.publish(&review);
-        Ok(Reviewed { review, old: old.workload, new: new.workload, source, target })
+        let with_samples = [old.with_samples, new.with_samples].concat();
+        Ok(Reviewed { review, old: old.workload, new: new.workload, source, target, with_samples })
     }
 
     async fn try_all(
@@ -134,15 +143,26 @@ impl Api {
         side: Side,
         wish: &Wish,
     ) -> Result<Collected, Diagnostic> {
-        let given = if side == operation.traffic.writer { wish.given.clone() } else { Vec::new() };
-        let request =
-            CollectRequest { operation: operation.id.clone(), given, forget: wish.forget, node: None };
+        let mut request = CollectRequest {
+            operation: operation.id.clone(),
+            forget: wish.forget,
+            ..CollectRequest::default()
+        };
+        if side == operation.traffic.writer {
+            request.given.clone_from(&wish.given);
+            request.sampled.clone_from(&wish.sampled);
+        }
         let primary = topology.leader(side);
         let (standbys, down) = self.standbys(operation, topology, side);
-        let all = std::iter::once(primary).chain(standbys);
-        let mut replies = join_all(all.map(|at| self.collect(at, request.clone()))).await.into_iter();
-        let first = replies.next().transpose()?.unwrap_or_default();
-        let mut collected = Collected::default();
+        let all = Vec::from_iter(std::iter::once(primary).chain(standbys));
+        let replies = join_all(all.iter().map(|at| self.collect(at, request.clone()))).await;
+        let having =
+            all.iter().zip(&replies).filter(|(_, reply)| reply.as_ref().is_ok_and(|one| one.has_samples));
+        let with_samples = having.map(|(at, _)| (*at).clone()).collect();
+        let mut replies = replies.into_iter();
+        let mut first = replies.next().transpose()?.unwrap_or_default();
+        let sampled = first.sampled.take().unwrap_or_default();
+        let mut collected = Collected { sampled, with_samples, ..Collected::default() };
         let mut workloads = vec![first];
         let down =
             down.into_iter().map(|at| Err(Diagnostic::unspecified(format!("node {} is down", at.what.name))));
@@ -195,14 +215,16 @@ pub(super) fn databases(topology: &TrafficTopology) -> Vec<String> {
     topology.cluster.databases.iter().map(|one| one.database.clone()).collect()
 }
 
-/// Those with which pgleap replicates and dumps. An application may share the superuser, whose sessions are not recorded.
+/// Those with which pgleap replicates and dumps. An application may share the superuser, whose statements the agents tell apart.
 fn logins(operation: &Operation, topology: &TrafficTopology) -> Vec<String> {
     let dumping = operation.plan.steps.iter().filter_map(|step| match &step.action.kind {
         Some(Step::Rehearse(rehearse)) => Some(&rehearse.upstream.as_ref()?.user),
         _ => None,
     });
     let all = dumping.chain([&topology.cluster.old_login, &topology.cluster.new_login]);
-    all.filter(|login| **login != topology.old.what.superuser).cloned().collect()
+    all.filter(|login| [&topology.old, &topology.new].iter().all(|at| **login != at.what.superuser))
+        .cloned()
+        .collect()
 }
 
 /// `plans` are those of the old cluster and of the new one.
@@ -210,8 +232,9 @@ fn with_plans(mut regression: Concern, plans: [&TrialResult; 2]) -> Concern {
     let [before, after] =
         plans.map(|result| result.statements.get(&regression.id).and_then(|outcome| outcome.plan.clone()));
     if regression.kind() == Kind::Slower {
-        regression.before.extend(before.unwrap_or_default().lines);
-        regression.after.extend(after.unwrap_or_default().lines);
+        let labeled = |plan: Plan| [vec!["plan for unknown values:".to_owned()], plan.lines].concat();
+        regression.before.extend(before.into_iter().flat_map(labeled));
+        regression.after.extend(after.into_iter().flat_map(labeled));
     }
     regression
 }

@@ -1,5 +1,8 @@
 //! A review as blockers of a switchover, as problems of the status, and as entries for the report.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use pgleap_common::pg_version::PgVersion;
@@ -16,8 +19,9 @@ use pgleap_proto::workload::{Concern, Review};
 use pgleap_proto::{Code, Diagnostic};
 use pgleap_workload::report::{self, ACCEPT_PREFIX, STATEMENTS};
 
+use super::memory::Latest;
 use super::review::Wish;
-use super::watch::has_moved_reads_back;
+use super::watch::{has_moved_reads_back, has_traffic};
 use crate::api::blockers::{MAX_ITEMS, blocker, first_items};
 use crate::api::consents::by_name;
 use crate::api::{Api, Extent, next};
@@ -25,6 +29,8 @@ use crate::api::{Api, Extent, next};
 /// The findings that the status carries.
 const MAX_FINDINGS: usize = 50;
 const MAX_LINE_BYTES: usize = 400;
+/// How long reviews may fail while clients use the new cluster. A failover takes less.
+const MAX_BLIND_TIME: Duration = Duration::from_secs(120);
 
 /// Only a waiver that names the finding accepts it, or one without a subject.
 pub(super) fn is_waived(finding: &Concern, waivers: &[WaiverSpec], today: Date) -> bool {
@@ -37,6 +43,18 @@ pub(super) fn is_waived(finding: &Concern, waivers: &[WaiverSpec], today: Date) 
 /// Whether clients' traffic has shown it.
 pub(super) fn is_regression(finding: &Concern) -> bool {
     finding.seen_seconds_ago.is_some()
+}
+
+fn problem(message: String, evidence: Vec<String>, hint: String) -> FollowerProblem {
+    FollowerProblem {
+        kind: "application".to_owned(),
+        code: Code::ApplicationRegressed.to_string(),
+        message,
+        evidence,
+        cure: hint,
+        needs_attention: true,
+        ..FollowerProblem::default()
+    }
 }
 
 impl Api {
@@ -69,14 +87,19 @@ impl Api {
 
     /// The findings that no waiver accepts.
     pub(super) fn open_findings<'r>(&self, operation: &Operation, review: &'r Review) -> Vec<&'r Concern> {
-        if review.findings.is_empty() {
-            return Vec::new();
+        self.without_waived(operation, Vec::from_iter(&review.findings))
+    }
+
+    fn without_waived<'r>(&self, operation: &Operation, mut findings: Vec<&'r Concern>) -> Vec<&'r Concern> {
+        if findings.is_empty() {
+            return findings;
         }
         let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
         let cluster = fleet.as_ref().and_then(|fleet| fleet.cluster(&operation.plan.cluster));
         let waivers = cluster.map_or(&[][..], |cluster| &cluster.waivers);
         let today = TimeZone::UTC.to_datetime(self.raft.now()).date();
-        review.findings.iter().filter(|one| !is_waived(one, waivers, today)).collect()
+        findings.retain(|one| !is_waived(one, waivers, today));
+        findings
     }
 
     fn blocker_of(&self, operation: &Operation, review: &Review, accepted: &[String]) -> Option<Blocker> {
@@ -114,43 +137,23 @@ impl Api {
         }
         let latest = self.reviews.of(operation).latest.borrow().clone();
         if extent == Extent::Whole && (latest.review.is_some() || latest.error.is_some()) {
-            let first = |review: &Review| Review {
-                findings: review.findings.iter().take(MAX_FINDINGS).cloned().collect(),
-                ..review.clone()
+            let first = |review: &Review| {
+                let omitted = review.findings.iter().skip(MAX_FINDINGS).filter(|one| !one.is_tools).count();
+                Review {
+                    findings: review.findings.iter().take(MAX_FINDINGS).cloned().collect(),
+                    omitted_findings: u32::try_from(omitted).unwrap_or(u32::MAX),
+                    ..review.clone()
+                }
             };
             status.application = Some(ApplicationStatus {
                 review: latest.review.as_ref().map(|(_, review)| first(review)),
                 age_seconds: latest.review.as_ref().map_or(0.0, |(at, _)| at.elapsed().as_secs_f64()),
-                error: latest.error.unwrap_or_default(),
+                error: latest.error.clone().map(|(_, error)| error).unwrap_or_default(),
             });
         }
-        let Some((_, review)) = latest.review else { return };
-        let mut regressions = self.open_findings(operation, &review);
-        regressions.retain(|one| is_regression(one));
-        if regressions.is_empty() {
-            return;
-        }
+        let found = self.regressions(operation, &latest).or_else(|| self.failed_reviews(operation, &latest));
+        let Some(problem) = found else { return };
         let cluster = &operation.plan.cluster;
-        let undone =
-            if has_moved_reads_back(operation) { ", so pgleap has moved the reads back" } else { "" };
-        let problem = FollowerProblem {
-            kind: "application".to_owned(),
-            code: Code::ApplicationRegressed.to_string(),
-            message: format!(
-                "{} worse on PostgreSQL {}{undone}",
-                count(regressions.len(), "statement of clients does", "statements of clients do"),
-                operation.plan.new_major
-            ),
-            evidence: first_items(
-                regressions.iter().map(|one| shortened(report::line(one), MAX_LINE_BYTES)),
-                regressions.len(),
-            ),
-            cure: format!(
-                "Run \"pgleap statements {cluster} --sample 1m\" to see the plans, and what helps."
-            ),
-            needs_attention: true,
-            ..FollowerProblem::default()
-        };
         if !status.needs_attention {
             status.reason.clone_from(&problem.message);
             status.diagnostic = Some(Diagnostic::new(Code::ApplicationRegressed, &problem.message));
@@ -165,7 +168,36 @@ impl Api {
         status.problems.push(problem);
     }
 
-    /// Keeps a review for the report, unless it has the findings of the last one.
+    fn regressions(&self, operation: &Operation, latest: &Latest) -> Option<FollowerProblem> {
+        let mut regressions = self.open_findings(operation, &latest.review.as_ref()?.1);
+        regressions.retain(|one| is_regression(one));
+        let undone =
+            if has_moved_reads_back(operation) { ", so pgleap has moved the reads back" } else { "" };
+        let message = format!(
+            "{} worse on PostgreSQL {}{undone}",
+            count(regressions.len(), "statement of clients does", "statements of clients do"),
+            operation.plan.new_major
+        );
+        let lines = regressions.iter().map(|one| shortened(report::line(one), MAX_LINE_BYTES));
+        let hint = format!(
+            "Run \"pgleap statements {} --sample 1m\" to see the plans, and what helps.",
+            operation.plan.cluster
+        );
+        (!regressions.is_empty()).then(|| problem(message, first_items(lines, regressions.len()), hint))
+    }
+
+    /// A regression would go unnoticed. Only a waiver without a subject accepts that.
+    fn failed_reviews(&self, operation: &Operation, latest: &Latest) -> Option<FollowerProblem> {
+        let (since, error) = latest.error.as_ref()?;
+        let is_open = has_traffic(operation)
+            && since.elapsed() > MAX_BLIND_TIME
+            && !self.without_waived(operation, vec![&Concern::default()]).is_empty();
+        let message = "clients' statements cannot be compared with those on the old cluster".to_owned();
+        let evidence = vec![shortened(error.clone(), MAX_LINE_BYTES)];
+        is_open.then(|| problem(message, evidence, "Fix the cause of that error.".to_owned()))
+    }
+
+    /// Keeps a review for the report, with the findings that the last one lacked, unless they are all the same.
     pub(super) async fn record_review(&self, operation: &Operation, review: &Review) {
         let details = |one: &Concern| {
             let details = report::details(review, one);
@@ -173,11 +205,13 @@ impl Api {
                 Vec::from_iter(details.iter().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")));
             [Some(report::line(one)), Some(words.join("; ")).filter(|text| !text.is_empty())]
         };
-        let lines = Vec::from_iter(review.findings.iter().take(MAX_ITEMS).flat_map(details).flatten());
-        let mut names = Vec::from_iter(review.findings.iter().map(|one| format!("{} {}", one.id, one.kind)));
-        names.sort();
-        let memory = self.reviews.of(operation);
-        if memory.kept().recorded.replace(names.clone()) != Some(names) {
+        let name = |one: &Concern| format!("{} {}", one.id, one.kind);
+        let names = BTreeSet::from_iter(review.findings.iter().map(name));
+        let former = self.reviews.of(operation).kept().recorded.replace(names.clone());
+        if former.as_ref() != Some(&names) {
+            let former = former.unwrap_or_default();
+            let new = review.findings.iter().filter(|one| !former.contains(&name(one)));
+            let lines = Vec::from_iter(new.take(MAX_ITEMS).flat_map(details).flatten());
             let observation = observations::of_application(report::summary(review), lines);
             crate::observations::record(&self.raft, &operation.plan.cluster, &operation.id, observation)
                 .await;

@@ -22,11 +22,11 @@ pub(super) struct Questions<'a> {
 }
 
 impl Questions<'_> {
-    fn attempt(&self, statement: &Statement, parameter_types: Vec<String>) -> Attempt {
+    fn attempt(&self, statement: &Statement) -> Attempt {
         Attempt {
             statement: Some(statement.clone()),
-            parameter_types,
             wants_plan: self.planned.contains(&statement.id),
+            ..Attempt::default()
         }
     }
 
@@ -37,7 +37,7 @@ impl Questions<'_> {
             .iter()
             .filter(|one| self.planned.contains(&one.id) || !answers.statements.contains_key(&one.id));
         let trial = Trial {
-            statements: open.map(|one| self.attempt(one, Vec::new())).collect(),
+            statements: open.map(|one| self.attempt(one)).collect(),
             wants_vocabulary: answers.vocabulary.is_none(),
             ..Trial::default()
         };
@@ -46,7 +46,12 @@ impl Questions<'_> {
         answers.vocabulary = answers.vocabulary.take().or(found.vocabulary);
         let working = self.statements.iter().filter_map(|one| {
             let outcome = answers.statements.get(&one.id).filter(|outcome| outcome.failure.is_none())?;
-            Some(self.attempt(one, outcome.parameter_types.clone()))
+            Some(Attempt {
+                parameter_types: outcome.parameter_types.clone(),
+                search_path: outcome.search_path.clone(),
+                works_on_source: true,
+                ..self.attempt(one)
+            })
         });
         Ok(Trial {
             statements: working.collect(),

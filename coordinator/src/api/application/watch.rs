@@ -7,6 +7,7 @@ use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::events::Event;
 use pgleap_core::state::{Command, Operation, Status};
 use pgleap_proto::Diagnostic;
+use pgleap_proto::workload::Review;
 use tokio::time::Instant;
 
 use super::review::Wish;
@@ -28,6 +29,11 @@ fn latest_shift(operation: &Operation) -> Option<&Event> {
     operation.events.iter().rev().find(|event| event.kind == "reads")
 }
 
+/// Whether clients use the new cluster.
+pub(super) fn has_traffic(operation: &Operation) -> bool {
+    operation.traffic.reads > 0 || operation.traffic.writer == Side::New
+}
+
 pub(super) fn has_moved_reads_back(operation: &Operation) -> bool {
     operation.traffic.writer == Side::Old && latest_shift(operation).is_some_and(|event| event.by == BY)
 }
@@ -42,8 +48,10 @@ impl Api {
             for operation in
                 view.state.active().filter(|one| view.leading.is_some() && one.status == Status::Ready)
             {
-                let has_traffic = operation.traffic.reads > 0 || operation.traffic.writer == Side::New;
-                self.refresh_review(operation, if has_traffic { WITH_TRAFFIC } else { WHILE_IDLE });
+                self.refresh_review(
+                    operation,
+                    if has_traffic(operation) { WITH_TRAFFIC } else { WHILE_IDLE },
+                );
             }
         }
     }
@@ -71,7 +79,7 @@ impl Api {
             // A failure may have taken long without any work.
             *last = Some((Instant::now(), if result.is_ok() { began.elapsed() } else { Duration::ZERO }));
             if let Err(error) = result {
-                memory.latest.send_modify(|latest| latest.error = Some(error.to_string()));
+                memory.fail(error.to_string());
             }
         }));
     }
@@ -81,12 +89,25 @@ impl Api {
         operation: &Operation,
         topology: &TrafficTopology,
     ) -> Result<(), Diagnostic> {
-        let review =
-            self.review(operation, topology, Wish { is_background: true, ..Wish::default() }).await?.review;
+        let reviewed =
+            self.review(operation, topology, Wish { is_background: true, ..Wish::default() }).await?;
+        self.act_on(operation, &reviewed.review).await?;
+        // A coordinator has ended while it ran sampled reads.
+        let memory = self.reviews.of(operation);
+        if !reviewed.with_samples.is_empty()
+            && let Ok(_alone) = memory.sampling.try_lock()
+        {
+            Box::pin(self.remove_samples(operation, topology, &Vec::from_iter(&reviewed.with_samples)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn act_on(&self, operation: &Operation, review: &Review) -> Result<(), Diagnostic> {
         let Some(current) = self.raft.latest().state.operations.get(&operation.id).cloned() else {
             return Ok(());
         };
-        let mut regressions = self.open_findings(&current, &review);
+        let mut regressions = self.open_findings(&current, review);
         regressions.retain(|one| is_regression(one));
         // Clients may be waiting for the log during a switchover.
         if regressions.is_empty() || current.status != Status::Ready {
@@ -103,7 +124,7 @@ impl Api {
                 Diagnostic::unspecified(format!("could not move the reads back: {error}"))
             })?;
         }
-        self.record_review(&current, &review).await;
+        self.record_review(&current, review).await;
         Ok(())
     }
 }

@@ -26,6 +26,7 @@ pub(super) fn application(status: &OperationStatus) -> Html {
                         }
                     }
                 }
+                @if review.omitted_findings > 0 { p class="dim" { "The command below lists " (review.omitted_findings) " more." } }
                 @for gap in &review.gaps { p class="dim" { (capitalized(gap)) "." } }
             }
             p { (command(&format!("pgleap statements {} --sample 1m", status.cluster))) }
