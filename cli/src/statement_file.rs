@@ -82,7 +82,15 @@ fn sql_of_script(text: &str) -> String {
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
         // Some of psql's commands send the statement before them.
-        sql += if line.starts_with('\\') { ";" } else { line };
+        let sent = line
+            .rsplit_once("\\g")
+            .filter(|(_, rest)| !rest.contains(['\'', '"', '$']))
+            .map(|(sent, _)| sent);
+        match sent {
+            _ if line.starts_with('\\') => sql.push(';'),
+            Some(sent) => sql.extend([sent, ";"]),
+            None => sql += line,
+        }
         sql.push('\n');
         let code = line.split("--").next().unwrap_or_default().to_ascii_lowercase();
         let words = Vec::from_iter(code.split([' ', '\t', ';', '(']).filter(|word| !word.is_empty()));
@@ -102,8 +110,12 @@ mod tests {
 
     #[test]
     fn rows_and_stray_quotes_do_not_become_statements() {
-        let found =
-            statements("COPY t (a) FROM stdin;\nann's row\n\\.\nSELECT 'bob';\n", "shop", "app").unwrap();
+        let found = statements(
+            "COPY t (a) FROM stdin;\nann's row\n\\.\nSELECT 'bob' \\gset\nSELECT 'cy';",
+            "shop",
+            "app",
+        )
+        .unwrap();
         let texts = std::collections::BTreeSet::from_iter(found.iter().map(|one| one.text.as_str()));
         assert_eq!(texts, ["COPY t (a) FROM stdin", "SELECT $1"].into());
         assert_eq!(statements("SELECT 'O'Brien', 'ann';", "shop", "app"), None);

@@ -94,7 +94,7 @@ impl Statements {
 
 /// Whether anything fails, differs or is slower.
 pub(super) fn has_findings(reply: &CompareStatementsReply) -> bool {
-    reply.review.iter().flat_map(|review| &review.findings).any(|finding| !finding.is_tools)
+    reply.review.iter().flat_map(|review| &review.findings).any(report::counts)
 }
 
 /// The text output: the coverage, the findings, other changed plans, and what was left out.
@@ -106,13 +106,13 @@ pub(super) fn render(reply: &CompareStatementsReply, out: &Out) -> Vec<String> {
     }
     for finding in &review.findings {
         let tone = match () {
-            () if finding.is_tools => Tone::Dim,
+            () if !report::counts(finding) => Tone::Dim,
             () if report::blocks(finding) => Tone::Bad,
             () => Tone::Warn,
         };
         lines.extend([String::new(), out.paint(tone, &report::title(finding))]);
         let text = Some(finding.text.clone()).filter(|text| !text.is_empty());
-        let accept = report::blocks(finding)
+        let accept = (report::blocks(finding) && report::counts(finding))
             .then(|| format!("to accept it: --accept {}{}", report::ACCEPT_PREFIX, finding.id));
         lines.extend(
             text.into_iter()

@@ -49,9 +49,10 @@ pub fn adapts_to_version(tokens: &[Token]) -> bool {
     tokens.iter().any(|token| token.is_any(signs))
 }
 
-/// Whether it is a query that names no catalog, and so is none of those with which pgleap inspects a server.
+/// Whether it is a query that names a user's table and no catalog, unlike those with which pgleap inspects a server.
 pub fn is_about_users_data(tokens: &[Token]) -> bool {
-    query(tokens).is_some_and(|range| range.start == 0) && !tokens.iter().any(is_catalog)
+    let names_catalog = (0..tokens.len()).any(|at| is_catalog(&tokens[at]) && !is_before(tokens, at, "as"));
+    query(tokens).is_some() && !is_at(tokens, 0, "copy") && names_users_table(tokens) && !names_catalog
 }
 
 fn is_catalog(token: &Token) -> bool {
@@ -119,7 +120,12 @@ mod tests {
 
     #[test]
     fn only_plain_queries_are_about_users_data() {
-        let texts = ["UPDATE t SET a = $1", "SELECT FROM pg_class", "COPY (TABLE t) TO STDOUT", "LOCK t"];
+        let texts = [
+            "UPDATE t SET a = $1",
+            "SELECT FROM pg_class",
+            "COPY (TABLE t) TO STDOUT",
+            "SELECT current_setting($1)",
+        ];
         assert_eq!(texts.map(|sql| is_about_users_data(&read(sql))), [true, false, false, false]);
     }
 

@@ -22,7 +22,8 @@ pub struct Query(Vec<Token>);
 
 /// These can precede a string, as in `date '2026-01-01'`.
 const TYPES: &str = "date time timetz timestamp timestamptz interval text varchar char bool boolean int integer \
-    bigint smallint numeric decimal real float json jsonb uuid inet cidr bytea name regclass point box";
+    bigint smallint numeric decimal real float json jsonb uuid inet cidr bytea name regclass point box circle line \
+    lseg path polygon macaddr money xml tsquery tsvector jsonpath oid int2 int4 int8 float4 float8 daterange tsrange tstzrange";
 const INTERVAL_FIELDS: &str = "year month day hour minute second to";
 /// These take arguments of any type, so a server cannot infer one.
 const UNTYPED_FUNCTIONS: &str = "concat concat_ws format count json_build_object jsonb_build_object json_build_array \
@@ -111,20 +112,23 @@ fn repaired(tokens: &[Token]) -> Vec<Token> {
     let mut is_after_interval = false;
     for (at, token) in tokens.iter().enumerate() {
         is_after_interval &= token.is_any(INTERVAL_FIELDS);
+        let is_in = |functions| brackets[at].is_some_and(|open| is_before(tokens, open, functions));
+        // Only some of the fields have become parameters, and equal expressions have to stay equal.
+        if is_in("extract") && is_before(tokens, at, "(") && is_at(tokens, at + 1, "from") {
+            found.push(token.replaced(Kind::Word, "epoch"));
+            continue;
+        }
         if token.kind != Kind::Parameter {
             found.extend((!is_after_interval).then(|| token.clone()));
             continue;
         }
-        let is_in = |functions| brackets[at].is_some_and(|open| is_before(tokens, open, functions));
         let is_argument = is_before(tokens, at, "( ,") && is_at(tokens, at + 1, ", )");
         let type_words = match () {
             () if at > 3 && is_before(tokens, at, "zone") && is_at(tokens, at - 3, "with without") => 4,
             () if is_before(tokens, at, TYPES) => 1,
             () => 0,
         };
-        if is_in("extract") && is_before(tokens, at, "(") {
-            found.push(token.replaced(Kind::Word, "epoch"));
-        } else if type_words > 0 {
+        if type_words > 0 {
             is_after_interval = is_before(tokens, at, "interval");
             let name = found.split_off(found.len().saturating_sub(type_words));
             found.extend(read(&format!(" CAST({} AS {})", token.text, write(&name))));

@@ -19,6 +19,11 @@ pub fn blocks(finding: &Concern) -> bool {
         && !finding.is_tools
 }
 
+/// Whether it is more than listed.
+pub fn counts(finding: &Concern) -> bool {
+    !finding.is_tools && finding.waiver.is_none()
+}
+
 /// Adds a finding about work, and joins it with what is known of that statement. A measurement replaces an estimate.
 pub fn add(findings: &mut Vec<Concern>, new: Concern) {
     findings
@@ -37,7 +42,7 @@ pub fn add(findings: &mut Vec<Concern>, new: Concern) {
 /// Puts failures first, then other answers, then regressions, each by their effect on the workload.
 pub fn sort(findings: &mut [Concern]) {
     findings
-        .sort_by(|a, b| (a.is_tools, a.kind).cmp(&(b.is_tools, b.kind)).then(b.share.total_cmp(&a.share)));
+        .sort_by(|a, b| (!counts(a), a.kind).cmp(&(!counts(b), b.kind)).then(b.share.total_cmp(&a.share)));
 }
 
 /// How much was tried.
@@ -67,7 +72,7 @@ pub fn coverage(review: &Review) -> String {
 /// The coverage, and the number of findings.
 pub fn summary(review: &Review) -> String {
     let findings =
-        review.findings.iter().filter(|finding| !finding.is_tools).count() + review.omitted_findings as usize;
+        review.findings.iter().filter(|finding| counts(finding)).count() + review.omitted_findings as usize;
     format!("{}: {}", coverage(review), count(findings, "finding", "findings"))
 }
 
@@ -126,6 +131,7 @@ pub fn details(review: &Review, finding: &Concern) -> Vec<String> {
         });
     }
     lines.extend(finding.remedies.iter().map(|remedy| format!("helps: {remedy}")));
+    lines.extend(finding.waiver.iter().map(|reason| format!("waived: {reason}")));
     if finding.is_tools {
         lines
             .push("does not block: it seems to adapt to the version, as tools such as pg_dump do".to_owned());

@@ -235,7 +235,16 @@ pub fn fingerprint(normalized: &str) -> String {
 
 /// Whether it names one of pgleap's objects or settings.
 pub fn is_pgleaps(tokens: &[Token]) -> bool {
-    tokens.iter().filter_map(Token::name).any(|name| name == "pgleap" || name.starts_with("pgleap_"))
+    let body = tokens
+        .iter()
+        .filter(|_| is_at(tokens, 0, "do"))
+        .filter_map(Token::string)
+        .flat_map(|body| read(&body));
+    tokens
+        .iter()
+        .filter_map(Token::name)
+        .chain(body.filter_map(|token| token.name()))
+        .any(|name| name == "pgleap" || name.starts_with("pgleap_"))
 }
 
 /// A logged statement with the values of its `DETAIL`, as in `parameters: $1 = '5', $2 = NULL`. None: a value is missing.

@@ -183,7 +183,9 @@ impl Collected {
             let key: String = row.get("key");
             let mut statements =
                 if self.ledger.knows(&key) { Vec::new() } else { statements_of(row, version) };
-            statements.retain(is_applications);
+            if !statements.first().is_some_and(is_applications) {
+                statements.clear();
+            }
             let [calls, rows, buffers, ms, jit_ms] =
                 ["calls", "rows", "buffers", "ms", "jit_ms"].map(|name| row.get(name));
             let work = Work { calls, rows, buffers, ms, jit_ms };
@@ -223,7 +225,8 @@ impl Collected {
 }
 
 /// The query for the version of the extension that has these columns. Its parameter says whether it returns the texts.
-/// Before version 13, it also has entries without calls for statements that it does not track, such as pgleap's.
+/// Before version 13, it also has entries without calls for statements that it does not track, such as pgleap's. A superuser
+/// that this session cannot become is a provider's.
 fn entries(function: &str, columns: &[&str]) -> String {
     let sum = |names: &[&str]| {
         Vec::from_iter(names.iter().copied().filter(|name| columns.contains(name)).chain(["0"])).join(" + ")
@@ -240,7 +243,7 @@ fn entries(function: &str, columns: &[&str]) -> String {
            NOT {top_level} AS is_nested, CASE WHEN queryid IS NOT NULL THEN query END AS query, calls::float8, \
            rows::float8, ({buffers})::float8 AS buffers, ({ms})::float8 AS ms, ({jit_ms})::float8 AS jit_ms \
          FROM {function}($1::boolean) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid \
-         WHERE rolname !~ '^pgleap_' AND calls > 0"
+         WHERE rolname !~ '^pgleap_' AND calls > 0 AND (NOT rolsuper OR pg_has_role(r.oid, 'USAGE'))"
     )
 }
 

@@ -4,7 +4,7 @@ use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_postgres::hazards::REFRESHED_VIEWS;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
-use pgleap_proto::workload::{Collision, Vocabulary};
+use pgleap_proto::workload::{Collision, SearchPath, Vocabulary};
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::Row;
 
@@ -13,6 +13,19 @@ const BUILT_IN: &str = "SELECT ARRAY(SELECT word || ':' || catcode::text FROM pg
     ARRAY(SELECT concat_ws(':', oprname, oprleft, oprright) FROM pg_operator WHERE oid < 16384)";
 const DEFAULTS: &str = "SELECT name, boot_val, source = 'default' FROM pg_settings \
     WHERE context <> 'internal' AND boot_val IS NOT NULL ORDER BY name";
+/// The server's own is hidden if another one applies to this session.
+const SEARCH_PATHS: &str = "\
+SELECT '', '', CASE WHEN EXISTS (SELECT FROM pg_db_role_setting WHERE setconfig::text ~ 'search_path='
+      AND (setrole = 0 OR pg_get_userbyid(setrole) = SESSION_USER)
+      AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())))
+    THEN boot_val ELSE reset_val END, -1
+FROM pg_settings WHERE name = 'search_path'
+UNION ALL
+SELECT coalesce(datname::text, ''), coalesce(rolname::text, ''), option_value,
+  2 * (setrole <> 0)::int + (setdatabase <> 0)::int
+FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole,
+  pg_options_to_table(setconfig)
+WHERE option_name = 'search_path' ORDER BY 4";
 
 pub(super) async fn vocabulary(node: &Node) -> Result<Vocabulary> {
     let session = sql::connect_any(node).await?;
@@ -25,6 +38,18 @@ pub(super) async fn vocabulary(node: &Node) -> Result<Vocabulary> {
     let settings = session.query(DEFAULTS, &[]).await.with_context(context)?;
     let defaults = settings.iter().filter(|row| row.get(2)).map(|row| (row.get(0), row.get(1))).collect();
     Ok(Vocabulary { keywords: row.get(0), functions: row.get(1), operators: row.get(2), defaults })
+}
+
+pub(super) async fn search_paths(node: &Node) -> Result<Vec<SearchPath>> {
+    let rows = sql::connect_any(node)
+        .await?
+        .query(SEARCH_PATHS, &[])
+        .await
+        .with_context(|| "could not read the search paths")?;
+    Ok(rows
+        .iter()
+        .map(|row| SearchPath { database: row.get(0), role: row.get(1), value: row.get(2) })
+        .collect())
 }
 
 /// The settings that nobody has set on the other server, and whose default is another one here.

@@ -1,6 +1,7 @@
 //! Tries SQL as a role, in a function from which superuser privileges cannot be regained, and in a read-only transaction
 //! that is rolled back. Even preparing a statement can call users' functions, such as those of a partition key.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use pgleap_common::pg_version::PgVersion;
@@ -23,6 +24,9 @@ pub(super) const BODY: &str = include_str!("probe.sql");
 const COLUMNS: &str = "state pg_catalog.text, message pg_catalog.text, types pg_catalog.text[], oids pg_catalog.oid[], output pg_catalog.text";
 /// Shorter than `deadlock_timeout`, so that a client never loses a deadlock to a probe.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'; SET LOCAL check_function_bodies = on";
+/// A block calls the function, because a query would get a new entry in `pg_stat_statements` for each temporary function, and
+/// evict the application's. Only a superuser can turn that off.
+const PASS: &str = "SELECT set_config('pgleap.probes', $1, true) IS NULL, set_config('pgleap.given', $2::text, true) IS NULL";
 /// Probes in one transaction, and its time limit.
 const BATCH: usize = 250;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -70,7 +74,8 @@ const FURTHER_SCHEMAS: &str = "\
 SELECT quote_ident(nspname) FROM pg_namespace n JOIN pg_roles owner ON owner.oid = nspowner, pg_roles client
 WHERE client.rolname::text = $1 AND nspname !~ '^(pg_|pgleap_|information_schema$)'
   AND has_schema_privilege(client.oid, n.oid, 'USAGE') AND NOT has_schema_privilege('public', n.oid, 'CREATE')
-  AND (owner.rolsuper OR pg_has_role(client.oid, owner.oid, 'USAGE')
+  AND (owner.rolsuper OR owner.rolcreaterole
+    OR pg_has_role(client.oid, owner.oid, 'USAGE') OR pg_has_role(owner.oid, client.oid, 'MEMBER')
     OR owner.oid = (SELECT datdba FROM pg_database WHERE datname = current_database()))
 ORDER BY n.oid LIMIT 100";
 
@@ -175,13 +180,20 @@ pub(super) struct Prober<'a> {
     node: &'a Node,
     pub session: Session,
     pid: i32,
+    /// Replaces the server's own, by role. That of the empty name is for all others.
+    pub search_paths: HashMap<String, String>,
 }
 
 impl<'a> Prober<'a> {
     pub async fn connect(node: &'a Node, database: &str) -> Result<Prober<'a>> {
         let session = sql::connect(node, database).await?;
         let pid = session.query_one("SELECT pg_backend_pid()", &[]).await;
-        Ok(Prober { node, pid: pid.with_context(|| "could not identify the session")?.get(0), session })
+        Ok(Prober {
+            node,
+            pid: pid.with_context(|| "could not identify the session")?.get(0),
+            session,
+            search_paths: HashMap::new(),
+        })
     }
 
     pub fn version(&self) -> PgVersion {
@@ -214,11 +226,13 @@ impl<'a> Prober<'a> {
     /// Each as `name=value`.
     pub async fn settings(&self, role: &str) -> Result<Vec<String>> {
         let rows = self.session.query_typed(SETTINGS, &[(&role, Type::TEXT)]).await;
-        Ok(rows
-            .with_context(|| "could not read the settings of a role")?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+        let rows = rows.with_context(|| "could not read the settings of a role")?;
+        let mut settings = Vec::from_iter(rows.iter().map(|row| row.get::<_, String>(0)));
+        if let Some(path) = self.search_paths.get(role).or(self.search_paths.get("")) {
+            settings.retain(|setting| !setting.starts_with("search_path="));
+            settings.push(format!("search_path={path}"));
+        }
+        Ok(settings)
     }
 
     /// The answers, in the order of the probes. For a primary.
@@ -283,10 +297,17 @@ impl<'a> Prober<'a> {
             call.create,
             call.limit.as_millis().max(1)
         );
-        let select = format!("SELECT * FROM {}($1, $2) AS r({COLUMNS})", call.function);
+        let open = format!(
+            "DECLARE probes text := current_setting('pgleap.probes'); given text[] := current_setting('pgleap.given'); \
+               answers refcursor := 'pgleap_answers'; \
+             BEGIN OPEN answers NO SCROLL FOR SELECT * FROM {}(probes, given) AS r({COLUMNS}); END",
+            call.function
+        );
         let asked = async {
             self.session.batch_execute(&begin).await?;
-            self.session.query_typed(&select, &[(&json, Type::TEXT), (&settings, Type::TEXT_ARRAY)]).await
+            self.session.query_typed(PASS, &[(&json, Type::TEXT), (&settings, Type::TEXT_ARRAY)]).await?;
+            self.session.batch_execute(&format!("DO {}", literal(&open))).await?;
+            self.session.query_typed("FETCH ALL FROM pgleap_answers", &[]).await
         };
         let Ok(asked) = tokio::time::timeout(call.limit + GRACE, asked).await else {
             let other = sql::connect_any(self.node).await?;

@@ -37,6 +37,7 @@ pub async fn complete(node: &Node, trial: &Trial, parts: Vec<TrialResult>) -> Re
     }
     if trial.wants_vocabulary {
         all.vocabulary = Some(names::vocabulary(node).await?);
+        all.search_paths = names::search_paths(node).await?;
     }
     if let Some(other) = &trial.other {
         all.changed_defaults = names::changed_defaults(node, other).await?;
@@ -47,7 +48,10 @@ pub async fn complete(node: &Node, trial: &Trial, parts: Vec<TrialResult>) -> Re
 /// The part of a trial that concerns `database`, whose objects are in the node's database `place`.
 pub async fn in_database(node: &Node, place: &str, database: &str, trial: &Trial) -> Result<TrialResult> {
     let tried = async {
-        let prober = Prober::connect(node, place).await?;
+        let mut prober = Prober::connect(node, place).await?;
+        let paths =
+            trial.search_paths.iter().filter(|one| one.database.is_empty() || one.database == database);
+        prober.search_paths = paths.map(|one| (one.role.clone(), one.value.clone())).collect();
         let mut result = TrialResult::default();
         let is_whole = trial.databases.iter().any(|name| name == database);
         if let Some(other) = trial.other.as_ref().filter(|_| is_whole) {

@@ -111,7 +111,7 @@ async fn requests_out_of_bounds_are_refused_and_change_nothing() {
     refused(unbounded.status(beyond).await, Code::OutOfRange, "too large");
     let mut members = MembersClient::new(serving.channel(Role::Operator).await);
     let add = AddRequest { member: 2, address: huge.clone(), request_id: String::new() };
-    refused(members.add(add).await, Code::InvalidArgument, "is 400");
+    refused(members.add(add).await, Code::InvalidArgument, "is 4096");
     let mut request = Request::new(StatusRequest::default());
     request.metadata_mut().insert("x", "y".repeat(200_000).parse().unwrap());
     assert!(client.status(request).await.is_err(), "oversized headers");

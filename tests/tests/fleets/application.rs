@@ -271,6 +271,8 @@ async fn version_11_has_true_plans_and_more_that_breaks() -> Result<()> {
 
     scenario.fleet.file.waivers.push("statements".to_owned());
     scenario.fleet.apply().await?;
+    let listed = scenario.fleet.pgleap_ok(&["statements", &scenario.fleet.name]).await?;
+    ensure!(listed.contains(": 0 findings") && listed.contains("waived: a test"), "{listed}");
     let (code, text) = switch(&scenario, "switchover", "reads").await?;
     ensure!(code == 0, "{text}");
     scenario.fleet.file.waivers.pop();

@@ -21,7 +21,9 @@ BEGIN
         WHERE indrelid = TG_RELID AND indisvalid AND indpred IS NULL AND indclass[0] < 16384
           AND (SELECT relam IN (403, 405) FROM pg_class WHERE oid = indexrelid)))
         AND (SELECT typcategory IN ('B', 'D', 'N', 'S') OR typname = 'uuid' FROM pg_type WHERE oid = atttypid)
-    ) AS by_index
+    ) AS by_index,
+    -- The name keeps a statement from counting as the application's.
+    true AS pgleap_twin
   INTO query
   FROM pg_attribute a WHERE attrelid = TG_RELID AND attnum > 0 AND NOT attisdropped AND @attgenerated(a) = '';
   -- One statement of the publisher must not become a scan for each of its rows.
@@ -30,7 +32,7 @@ BEGIN
   IF NOT may_have_twin THEN
     EXECUTE format(
       'SELECT EXISTS (SELECT FROM ONLY %1$s t '
-      'WHERE record_eq(ROW(%2$s), ROW(%3$s)) AND record_image_ne(ROW(%2$s), ROW(%3$s))%4$s)',
+      'WHERE record_eq(ROW(%2$s), ROW(%3$s)) AND record_image_ne(ROW(%2$s), ROW(%3$s))%4$s) AS pgleap_twin',
       TG_RELID::regclass, query.present, query.changed, query.by_index)
     INTO may_have_twin USING OLD;
   END IF;

@@ -76,6 +76,7 @@ impl BeforeStart {
         };
         let mut answers = TrialResult::default();
         let mut trial = begun.questions().ask_source(api, &mut answers).await?;
+        trial.search_paths = std::mem::take(&mut answers.search_paths);
         begun.answers = answers;
         let size =
             |one: &pgleap_proto::workload::Attempt| one.statement.as_ref().map_or(0, |one| one.text.len());
@@ -136,7 +137,7 @@ pub(in crate::api) fn findings(
     let mut found = vec![note(report::summary(review), "")];
     found.extend(review.gaps.iter().map(|gap| note(gap.clone(), "")));
     found.extend(review.findings.iter().map(|one| {
-        let is_open = !one.is_tools && !super::status::is_waived(one, &cluster.waivers, today);
+        let is_open = !one.is_tools && super::status::waiver_of(one, &cluster.waivers, today).is_none();
         let hint = match is_open && report::blocks(one) {
             true => format!(
                 "Fix it before writes move, or accept it then with \"--accept {}{}\".",

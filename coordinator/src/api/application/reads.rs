@@ -44,6 +44,11 @@ struct Comparison<'a> {
     share: Duration,
 }
 
+/// Sampled reads need agents on the standbys.
+pub(super) fn can_sample(topology: &TrafficTopology) -> bool {
+    !topology.cluster.has_remote()
+}
+
 impl Api {
     /// `workload` has the writer's statements, the most expensive first.
     pub(super) async fn compare_reads(
@@ -58,7 +63,7 @@ impl Api {
         // The subscriber's primary serves no client.
         let place =
             |side| standbys(side).first().copied().or((side != writer).then(|| topology.leader(side)));
-        let places = place(Side::Old).zip(place(Side::New)).filter(|_| !topology.cluster.has_remote());
+        let places = place(Side::Old).zip(place(Side::New)).filter(|_| can_sample(topology));
         let (old, new) = places.ok_or_else(|| {
             Diagnostic::unspecified(format!(
                 "cannot run sampled reads: the {writer} cluster has no standby with an agent"

@@ -115,6 +115,8 @@ impl Api {
         kept.source.statements.retain(|id, _| !suspects.contains(id));
         writers.sampled.findings.iter().for_each(|one| report::add(&mut review.findings, one.clone()));
         review.gaps.extend(writers.sampled.gaps.iter().cloned());
+        let waiver = self.waivers(operation);
+        review.findings.iter_mut().for_each(|one| one.waiver = waiver(one));
         report::sort(&mut review.findings);
         let coverage = review.coverage.get_or_insert_default();
         coverage.in_traffic = in_traffic;

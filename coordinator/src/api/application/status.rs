@@ -1,5 +1,6 @@
 //! A review as blockers of a switchover, as problems of the status, and as entries for the report.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use pgleap_proto::{Code, Diagnostic};
 use pgleap_workload::report::{self, ACCEPT_PREFIX, STATEMENTS};
 
 use super::memory::Latest;
+use super::reads::can_sample;
 use super::review::Wish;
 use super::watch::{has_moved_reads_back, has_traffic};
 use crate::api::blockers::{MAX_ITEMS, blocker, first_items};
@@ -33,9 +35,13 @@ const MAX_LINE_BYTES: usize = 400;
 const MAX_BLIND_TIME: Duration = Duration::from_secs(120);
 
 /// Only a waiver that names the finding accepts it, or one without a subject.
-pub(super) fn is_waived(finding: &Concern, waivers: &[WaiverSpec], today: Date) -> bool {
+pub(super) fn waiver_of<'w>(
+    finding: &Concern,
+    waivers: &'w [WaiverSpec],
+    today: Date,
+) -> Option<&'w WaiverSpec> {
     let subjects = [finding.id.clone(), report::subject(finding)];
-    waivers.iter().any(|waiver| {
+    waivers.iter().find(|waiver| {
         waiver.until >= today && subjects.iter().any(|subject| waiver.covers(STATEMENTS, subject))
     })
 }
@@ -87,19 +93,20 @@ impl Api {
 
     /// The findings that no waiver accepts.
     pub(super) fn open_findings<'r>(&self, operation: &Operation, review: &'r Review) -> Vec<&'r Concern> {
-        self.without_waived(operation, Vec::from_iter(&review.findings))
+        let waiver = self.waivers(operation);
+        review.findings.iter().filter(|one| waiver(one).is_none()).collect()
     }
 
-    fn without_waived<'r>(&self, operation: &Operation, mut findings: Vec<&'r Concern>) -> Vec<&'r Concern> {
-        if findings.is_empty() {
-            return findings;
-        }
-        let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
-        let cluster = fleet.as_ref().and_then(|fleet| fleet.cluster(&operation.plan.cluster));
-        let waivers = cluster.map_or(&[][..], |cluster| &cluster.waivers);
+    /// Gives the reason of a finding's waiver in the present fleet file.
+    pub(super) fn waivers(&self, operation: &Operation) -> impl Fn(&Concern) -> Option<String> {
+        let fleet = LazyCell::new(|| {
+            self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok())
+        });
         let today = TimeZone::UTC.to_datetime(self.raft.now()).date();
-        findings.retain(|one| !is_waived(one, waivers, today));
-        findings
+        move |finding| {
+            let cluster = fleet.as_ref()?.cluster(&operation.plan.cluster)?;
+            Some(waiver_of(finding, &cluster.waivers, today)?.reason.clone())
+        }
     }
 
     fn blocker_of(&self, operation: &Operation, review: &Review, accepted: &[String]) -> Option<Blocker> {
@@ -138,7 +145,8 @@ impl Api {
         let latest = self.reviews.of(operation).latest.borrow().clone();
         if extent == Extent::Whole && (latest.review.is_some() || latest.error.is_some()) {
             let first = |review: &Review| {
-                let omitted = review.findings.iter().skip(MAX_FINDINGS).filter(|one| !one.is_tools).count();
+                let omitted =
+                    review.findings.iter().skip(MAX_FINDINGS).filter(|one| report::counts(one)).count();
                 Review {
                     findings: review.findings.iter().take(MAX_FINDINGS).cloned().collect(),
                     omitted_findings: u32::try_from(omitted).unwrap_or(u32::MAX),
@@ -179,10 +187,11 @@ impl Api {
             operation.plan.new_major
         );
         let lines = regressions.iter().map(|one| shortened(report::line(one), MAX_LINE_BYTES));
-        let hint = format!(
-            "Run \"pgleap statements {} --sample 1m\" to see the plans, and what helps.",
-            operation.plan.cluster
-        );
+        let command = format!("pgleap statements {}", operation.plan.cluster);
+        let hint = match operation.plan.traffic_topology().is_some_and(|topology| can_sample(&topology)) {
+            true => format!("Run \"{command} --sample 1m\" to see the plans, and what helps."),
+            false => format!("Run \"{command}\" to see the plans."),
+        };
         (!regressions.is_empty()).then(|| problem(message, first_items(lines, regressions.len()), hint))
     }
 
@@ -191,7 +200,7 @@ impl Api {
         let (since, error) = latest.error.as_ref()?;
         let is_open = has_traffic(operation)
             && since.elapsed() > MAX_BLIND_TIME
-            && !self.without_waived(operation, vec![&Concern::default()]).is_empty();
+            && self.waivers(operation)(&Concern::default()).is_none();
         let message = "clients' statements cannot be compared with those on the old cluster".to_owned();
         let evidence = vec![shortened(error.clone(), MAX_LINE_BYTES)];
         is_open.then(|| problem(message, evidence, "Fix the cause of that error.".to_owned()))
@@ -205,7 +214,7 @@ impl Api {
                 Vec::from_iter(details.iter().map(|line| Vec::from_iter(line.split_whitespace()).join(" ")));
             [Some(report::line(one)), Some(words.join("; ")).filter(|text| !text.is_empty())]
         };
-        let name = |one: &Concern| format!("{} {}", one.id, one.kind);
+        let name = |one: &Concern| format!("{} {} {}", one.id, one.kind, one.waiver.is_some());
         let names = BTreeSet::from_iter(review.findings.iter().map(name));
         let former = self.reviews.of(operation).kept().recorded.replace(names.clone());
         if former.as_ref() != Some(&names) {

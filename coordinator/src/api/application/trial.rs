@@ -43,7 +43,10 @@ impl Questions<'_> {
         };
         let found = api.try_on(self.source, trial).await?;
         answers.statements.extend(found.statements);
-        answers.vocabulary = answers.vocabulary.take().or(found.vocabulary);
+        if found.vocabulary.is_some() {
+            answers.vocabulary = found.vocabulary;
+            answers.search_paths = found.search_paths;
+        }
         let working = self.statements.iter().filter_map(|one| {
             let outcome = answers.statements.get(&one.id).filter(|outcome| outcome.failure.is_none())?;
             Some(Attempt {

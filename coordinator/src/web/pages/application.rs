@@ -19,7 +19,7 @@ pub(super) fn application(status: &OperationStatus) -> Html {
                     @for finding in &review.findings {
                         li {
                             details {
-                                summary { span.bad[!finding.is_tools] { (capitalized(&report::title(finding))) } }
+                                summary { span.bad[report::counts(finding)] { (capitalized(&report::title(finding))) } }
                                 @if !finding.text.is_empty() { p { code { (finding.text) } } }
                                 (lines(&report::details(review, finding)))
                             }

@@ -1,5 +1,6 @@
 //! Servers that are reached only by SQL, without a superuser.
 
+mod application;
 mod ddl;
 mod fence;
 pub(crate) mod journeys;
