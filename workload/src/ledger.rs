@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::{RAISED, masked};
 use crate::statement::{is_pgleaps, key_of, normalized};
-use crate::tokens::{Kind, read};
+use crate::tokens::{Kind, may_escape_quote, read};
 
 /// A window ends when it has this many calls.
 pub const WINDOW_CALLS: f64 = 30.0;
@@ -146,7 +146,7 @@ impl Ledger {
             && [" at or near ", " at end of input"].iter().any(|place| message.contains(place));
         let error = LoggedError {
             key: key.clone(),
-            text: if is_garbled { String::new() } else { text },
+            text: if is_garbled || may_escape_quote(&tokens) { String::new() } else { text },
             message: match () {
                 () if is_raised => RAISED.to_owned(),
                 () if is_garbled => "syntax error".to_owned(),
@@ -217,6 +217,7 @@ mod tests {
             "",
             1,
         );
+        ledger.add_error(r"SELECT 'it\'s ann'", "deadlock detected", "", 1);
         let errors = format!("{:?}", ledger.into_parts().1);
         assert!(
             errors.contains("syntax error") && !errors.contains("Brien") && !errors.contains("ann"),

@@ -68,7 +68,8 @@ impl Round<'_> {
             }
             None => return None,
         };
-        Some(Concern { before: described(old), after: described(new), ..concern(kind, statement, message) })
+        let statement = Statement { text: old.text.clone(), ..statement.clone() };
+        Some(Concern { before: described(old), after: described(new), ..concern(kind, &statement, message) })
     }
 }
 

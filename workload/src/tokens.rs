@@ -95,6 +95,11 @@ pub fn is_complete(sql: &str) -> bool {
     tokens(&format!("{sql}\n;")).last().is_some_and(|(kind, _)| kind == Kind::Punctuation)
 }
 
+/// Whether a string ends elsewhere with `standard_conforming_strings = off`, so that words after it may be part of it.
+pub fn may_escape_quote(tokens: &[Token]) -> bool {
+    tokens.iter().any(|token| token.text.starts_with('\'') && token.text.ends_with("\\'"))
+}
+
 /// The statements of a script.
 pub fn statements(tokens: &[Token]) -> impl Iterator<Item = &[Token]> {
     tokens.split(|token| token.is(";")).filter(|statement| !statement.is_empty())

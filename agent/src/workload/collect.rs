@@ -257,7 +257,9 @@ fn statements_of(row: &Row, version: PgVersion) -> Vec<Statement> {
     if version.has(Feature::SeparatedNumbers) {
         tokens::separate_parameters(&mut all);
     }
-    let first = tokens::statements(&all).next().filter(|tokens| !statement::is_pgleaps(tokens));
+    let first = tokens::statements(&all)
+        .next()
+        .filter(|first| !statement::is_pgleaps(first) && !tokens::may_escape_quote(first));
     let found = first
         .into_iter()
         .flat_map(|first| statement::with_nested(row.get("database"), row.get("role"), first));

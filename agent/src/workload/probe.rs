@@ -27,13 +27,11 @@ const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'; SET LOCAL check_fu
 /// A block calls the function, because a query would get a new entry in `pg_stat_statements` for each temporary function, and
 /// evict the application's. Only a superuser can turn that off.
 const PASS: &str = "SELECT set_config('pgleap.probes', $1, true) IS NULL, set_config('pgleap.given', $2::text, true) IS NULL";
-/// Probes in one transaction, and its time limit.
-const BATCH: usize = 250;
+/// Probes in one transaction. Those without an answer are tried again in smaller ones.
+const BATCHES: [usize; 3] = [1000, 200, 40];
 const BATCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// A role's code can catch a cancel. After this further time, its session is terminated.
 const GRACE: Duration = Duration::from_secs(5);
-/// How often a probe without an answer is tried.
-const TRIES: usize = 3;
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The settings with which a role works in this database, other than its limits.
@@ -68,8 +66,8 @@ SELECT FROM (
   JOIN pg_roles r ON r.oid = owner JOIN pg_namespace n ON n.oid = namespace
 WHERE NOT rolsuper AND nspname !~ '^(pgleap_|pg_temp|pg_toast)' LIMIT 1";
 
-/// The schemas that a role's clients may add to theirs. Only those of owners whom the role has
-/// to trust anyway count, because planning may call their functions. An application can have one for each tenant.
+/// The schemas that a role's clients may add to their `search_path`, such as one for each tenant. Planning may call their
+/// functions, so only those count whose owners the role has to trust anyway.
 const FURTHER_SCHEMAS: &str = "\
 SELECT quote_ident(nspname) FROM pg_namespace n JOIN pg_roles owner ON owner.oid = nspowner, pg_roles client
 WHERE client.rolname::text = $1 AND nspname !~ '^(pg_|pgleap_|information_schema$)'
@@ -239,8 +237,8 @@ impl<'a> Prober<'a> {
     pub async fn ask(&self, actor: &Actor, settings: &[String], probes: &[Probe]) -> Result<Vec<Answer>> {
         let mut answers = vec![Answer::default(); probes.len()];
         let mut open = Vec::from_iter(0..probes.len());
-        for _ in 0..TRIES {
-            for batch in open.chunks(BATCH) {
+        for size in BATCHES {
+            for batch in open.chunks(size) {
                 let found = self
                     .ask_once(actor, settings, &Vec::from_iter(batch.iter().map(|at| &probes[*at])))
                     .await?;

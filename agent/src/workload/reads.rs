@@ -209,6 +209,7 @@ impl Runner<'_> {
         found.digest = is_whole.then(|| digest.to_owned());
         found.failure = answer.failure;
         if found.failure.is_none() {
+            found.text = read.statement.as_ref().map(|one| one.text.clone()).unwrap_or_default();
             let measured = ask(analyzed()).await?;
             found.buffers = plan::buffers(&measured.json());
             found.ms = measured.json()[0]["Execution Time"].as_f64().unwrap_or_default();

@@ -54,7 +54,12 @@ impl Sampler {
         let sql = tokens::write(tokens);
         let known = self.texts.entry(statement.id.clone()).or_default();
         let has_room = known.len() < MAX_EACH && self.bytes + sql.len() <= MAX_BYTES;
-        if has_room && is_read(tokens) && !statement::is_pgleaps(tokens) && known.insert(sql.clone()) {
+        if has_room
+            && is_read(tokens)
+            && !tokens::may_escape_quote(tokens)
+            && !statement::is_pgleaps(tokens)
+            && known.insert(sql.clone())
+        {
             self.bytes += sql.len();
             let [id, salt] = [(); 2].map(|()| format!("{:032x}", rand::random::<u128>()));
             self.reads.push(SampledRead { id, statement: Some(statement), sql, salt });
@@ -128,11 +133,12 @@ fn complete(
         let collected = records::load::<Collected>(state_dir, operation, &node.name)?.unwrap_or_default();
         sampler.read_log(&text, format, collected.ledger.into_parts().0);
     }
-    let names = sampler
-        .reads
-        .iter()
-        .map(|read| ReadName { id: read.id.clone(), statement: read.statement.clone() })
-        .collect();
+    // Until a server has accepted a text, a stray quote may have turned its constants into words.
+    let name = |read: &SampledRead| ReadName {
+        id: read.id.clone(),
+        statement: read.statement.clone().map(|one| Statement { text: String::new(), ..one }),
+    };
+    let names = sampler.reads.iter().map(name).collect();
     let samples = Sampled(Samples { reads: sampler.reads, readers });
     records::save_compact(state_dir, operation, &node.name, &samples).map(|()| names)
 }
