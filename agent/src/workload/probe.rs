@@ -26,7 +26,8 @@ const COLUMNS: &str = "state pg_catalog.text, message pg_catalog.text, types pg_
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '200ms'; SET LOCAL check_function_bodies = on";
 /// A block calls the function, because a query would get a new entry in `pg_stat_statements` for each temporary function, and
 /// evict the application's. Only a superuser can turn that off.
-const PASS: &str = "SELECT set_config('pgleap.probes', $1, true) IS NULL, set_config('pgleap.given', $2::text, true) IS NULL";
+const PASS: &str = "SELECT set_config('pgleap.probes', $1, true) IS NULL, \
+    set_config('pgleap.given', $2::text, true) IS NULL";
 /// Probes in one transaction. Those without an answer are tried again in smaller ones.
 const BATCHES: [usize; 3] = [1000, 200, 40];
 const BATCH_TIMEOUT: Duration = Duration::from_secs(20);
