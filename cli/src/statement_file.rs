@@ -46,7 +46,7 @@ pub(super) fn read(path: &Path, database: &str, role: &str) -> Result<Vec<Statem
     Ok(found)
 }
 
-/// None: the constants of a script cannot be told from the rest.
+/// None: a script has unbalanced quotes.
 fn statements(text: &str, database: &str, role: &str) -> Option<Vec<Statement>> {
     let is_log = |entries: &Vec<Entry>| {
         entries.iter().any(|entry| entry.part("LOG").or(entry.part("ERROR")).is_some())

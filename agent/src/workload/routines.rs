@@ -234,7 +234,8 @@ pub(super) async fn try_all(
             name: Some(RoutineName { database: database.to_owned(), signature: routine.signature.clone() }),
             qualified_name: routine.qualified_name.clone(),
             failures,
-            adapts: names::adapts_to_version(&routine.body),
+            // The server analyzes all of a function in SQL, also a branch that it does not take.
+            adapts: routine.is_plpgsql && names::adapts_to_version(&routine.body),
             uses: used.map(|collision| collision.name.clone()).collect(),
         }
     };

@@ -68,8 +68,13 @@ const OBJECTS: [&str; 11] = [
     "shop.public.array_sort",
     "shop.public.json_value",
 ];
-const OBJECTS_FROM_11: [&str; 4] =
-    ["shop.breaks.ages", "shop.breaks.classify", "shop.breaks.kept_wal", "shop.breaks.polymorphic"];
+const OBJECTS_FROM_11: [&str; 5] = [
+    "shop.breaks.ages",
+    "shop.breaks.branching",
+    "shop.breaks.classify",
+    "shop.breaks.kept_wal",
+    "shop.breaks.polymorphic",
+];
 const INLINED: &str =
     "WITH due AS (SELECT id, filler FROM fine.job WHERE state = 49) SELECT id FROM due ORDER BY id LIMIT 1";
 const NEEDS_ATTENTION: i32 = 7;
@@ -211,7 +216,9 @@ async fn what_breaks_is_named_and_blocks_in_both_directions() -> Result<()> {
     );
 
     let fix = "CREATE OR REPLACE FUNCTION breaks.checkpoints() RETURNS bigint LANGUAGE sql \
-        AS 'SELECT num_timed FROM pg_stat_checkpointer'; ALTER ROLE app SET debug_parallel_query = off";
+        AS 'SELECT num_timed FROM pg_stat_checkpointer'; ALTER ROLE app SET debug_parallel_query = off; \
+        CREATE TABLE fine.visit (id int PRIMARY KEY, page_views int); \
+        CREATE FUNCTION fine.clear() RETURNS void LANGUAGE sql BEGIN ATOMIC UPDATE fine.visit SET page_views = 0; END";
     new.execute("shop", fix).await?;
     let names_it = |status: &pgleap_proto::fleet::OperationStatus| {
         format!("{:?}", status.blockers).contains("breaks.checkpoints")

@@ -21,3 +21,5 @@ BEGIN
   IF current_setting('server_version_num')::int < 120000 THEN RETURN (SELECT max(adsrc) FROM pg_attrdef); END IF;
   RETURN NULL;
 END $$;
+CREATE FUNCTION breaks.branching() RETURNS text LANGUAGE sql AS $$
+  SELECT CASE WHEN current_setting('server_version_num')::int < 120000 THEN max(adsrc) END FROM pg_attrdef $$;

@@ -25,6 +25,8 @@ DECLARE
   shorter text;
 BEGIN
   SELECT * INTO source FROM {schema}.split(statement, standard_strings);
+  -- An UPDATE in the body has a SET too.
+  source.outline := regexp_replace(source.outline, '\mBEGIN\s+ATOMIC\M.*', '', 'i');
   FOR name IN
     SELECT m[1] FROM regexp_matches(source.outline, '\m(?:RE)?SET\s+(\w+_\w+|jit)\M(?!\.)', 'gi') AS m
     WHERE current_setting(m[1], true) IS NULL
