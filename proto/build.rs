@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // A newer token is greater: of an operation by term, then by attempt.
         .message_attribute("pgleap.traffic.v1.FencingToken", "#[derive(PartialOrd, Ord)]")
         // Only `check` has a trial, and it stores nothing.
+        .boxed("InspectRequest.member")
         .field_attribute("Rehearse.trial", "#[serde(skip)]")
         .field_attribute("RehearsedOutput.trial", "#[serde(skip)]")
         .boxed("Rehearse.trial")

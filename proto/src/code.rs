@@ -510,4 +510,5 @@ codes! {
     DatabaseInUseByStep = 8024,
     OnlyCopy = 8025,
     ScriptFailed = 8026,
+    MemberTestFailed = 8027,
 }

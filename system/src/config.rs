@@ -8,6 +8,7 @@ use pgleap_proto::Diagnostic;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Result as StepResult, StepError};
+use crate::installation::Installation;
 
 /// `agent.toml`. Unknown keys are refused.
 #[derive(Debug, Clone, Deserialize)]
@@ -49,6 +50,9 @@ pub struct AgentConfig {
     /// `[[archive]]`: the WAL archives that the fleet file may name for a new cluster.
     #[serde(default)]
     pub archive: Vec<ArchiveConfig>,
+    /// `[installation]`, which the playbook `prepare` writes.
+    #[serde(default)]
+    pub installation: Installation,
 }
 
 fn size<'de, D: serde::Deserializer<'de>>(text: D) -> Result<Option<u64>, D::Error> {
@@ -77,6 +81,9 @@ pub struct HookConfig {
     /// `http://host:port/path`.
     #[serde(default)]
     pub url: Option<String>,
+    /// The roles whose sessions it redirects.
+    #[serde(default)]
+    pub roles: Vec<String>,
 }
 
 /// One `[[patroni]]`, so that secrets stay on the host.
@@ -120,7 +127,7 @@ pub struct PatroniConfig {
 }
 
 /// `[patroni.takeover]`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TakeoverConfig {
     /// The program that removes a cluster's keys from the DCS.
@@ -136,6 +143,15 @@ pub struct TakeoverConfig {
     /// The command after which that address follows the leader again.
     #[serde(default)]
     pub release_address: Vec<String>,
+    /// Links that lead to the old directories, and their new targets.
+    #[serde(default)]
+    pub links: BTreeMap<String, String>,
+    /// The command that changes these links.
+    #[serde(default)]
+    pub move_links: Vec<String>,
+    /// Patroni's Python, if the new cluster's keys in etcd are below those of the old one.
+    #[serde(default)]
+    pub nested_python: Option<PathBuf>,
 }
 
 /// One `[[patroni.takeover.option]]`.
@@ -237,7 +253,7 @@ impl PatroniConfig {
 
 impl HookConfig {
     fn validate(&self) -> Result<(), String> {
-        let HookConfig { name, exec, url } = self;
+        let HookConfig { name, exec, url, .. } = self;
         let wrong = |what: &str| Err(format!("hook \"{name}\": {what}"));
         match (exec.first(), url) {
             _ if name.is_empty() => wrong("name is empty. Use the name from the fleet file."),
@@ -285,6 +301,7 @@ impl AgentConfig {
             patroni: Vec::new(),
             hook: Vec::new(),
             archive: Vec::new(),
+            installation: Installation::default(),
         }
     }
 

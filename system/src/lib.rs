@@ -8,6 +8,7 @@ pub mod context;
 pub mod deletions;
 pub mod durable;
 pub mod error;
+pub mod installation;
 pub mod jobs;
 pub mod machine;
 pub mod mounts;

@@ -178,7 +178,7 @@ WHERE application_name IN ('Patroni heartbeat', 'Patroni restapi', 'Patroni') OR
 /// redirected.
 const SESSIONS: &str = "\
 SELECT pid, usename::text, coalesce(client_addr::text, ''), coalesce(application_name, ''), coalesce(datname::text, ''),
-       greatest(extract(epoch FROM clock_timestamp() - backend_start) * 1000, 0)::bigint
+       greatest(extract(epoch FROM clock_timestamp() - backend_start) * 1000, 0)::bigint, greatest(client_port, 0)
 FROM pg_catalog.pg_stat_activity a JOIN pg_catalog.pg_roles r ON r.oid = a.usesysid
 WHERE backend_type = 'client backend' AND application_name <> 'pgleap' AND application_name NOT LIKE 'Patroni%'
   AND NOT (r.rolsuper AND client_addr IS NULL)
@@ -197,6 +197,7 @@ fn client(row: &Row) -> SessionFacts {
         application: row.get(3),
         database: row.get(4),
         age_ms: row.get::<_, i64>(5).unsigned_abs(),
+        client_port: row.get::<_, i32>(6).unsigned_abs(),
     }
 }
 
