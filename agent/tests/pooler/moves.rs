@@ -302,3 +302,27 @@ fn clients_in_session_mode_reconnect_to_the_right_cluster() {
         load.end().await;
     });
 }
+
+#[test]
+fn user_in_session_mode_is_disconnected_alone() {
+    in_world("moves::user_in_session_mode_is_disconnected_alone", async |world| {
+        let entries = format!("app = {}\n[users]\neye = pool_mode=session", World::reach(&world.old));
+        let bouncer = world.bouncer("b1", free_port(), &entries, "").await;
+        let pooler = bouncer.pooler("b1");
+        let load = Load::start(bouncer.port, &["app"], 4);
+        let admin = pgleap_postgres::sql::connect_any(&world.old).await.unwrap();
+        admin.batch_execute("CREATE ROLE eye LOGIN").await.unwrap();
+        let address = format!("host=127.0.0.1 port={} user=eye dbname=app", bouncer.port);
+        let (client, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        client.simple_query("SELECT 1").await.unwrap();
+
+        world.close_session_pools = true;
+        world.arm(&pooler, Side::New).await.unwrap();
+        assert!(world.pause(&pooler, 10_000, 60_000).await.unwrap().paused);
+        world.resume(&pooler, Side::New).await.unwrap();
+        assert!(client.simple_query("SELECT 1").await.is_err());
+        load.more(50).await;
+        load.end().await;
+    });
+}

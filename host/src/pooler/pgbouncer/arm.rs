@@ -67,9 +67,9 @@ impl PgBouncerDriver {
         let session_note = status::session_pools(&moved, &settings, &session_users, sessions)
             .map_err(|error| error.context(self.refusal_context()))?;
         let closing = if sessions == SessionPools::Close {
-            status::session_databases(&moved, &settings, &session_users)
+            (status::session_databases(&moved, &settings), session_users)
         } else {
-            Vec::new()
+            Default::default()
         };
 
         let mut notes: Vec<String> =
@@ -85,7 +85,7 @@ impl PgBouncerDriver {
                     .to_owned(),
             );
         }
-        self.closing = closing;
+        (self.closing, self.closing_users) = closing;
         Ok((files, Armed { aliases, notes }))
     }
 

@@ -63,6 +63,8 @@ pub struct PgBouncerDriver {
     waiting: Vec<Console>,
     /// Entries whose clients are disconnected when the pause starts.
     closing: Vec<String>,
+    /// Users in session mode, whose clients are disconnected in the other entries too.
+    closing_users: Vec<String>,
     /// Entries that still had a server login in progress when the pause was prepared.
     logging_in: Vec<String>,
 }
@@ -90,6 +92,7 @@ impl PgBouncerDriver {
             control: None,
             waiting: Vec::new(),
             closing: Vec::new(),
+            closing_users: Vec::new(),
             logging_in: Vec::new(),
         }
     }
@@ -470,7 +473,11 @@ impl Driver for PgBouncerDriver {
             };
             tokio::time::timeout_at(end, request)
         });
-        let responses = join_all(requests).await;
+        let responses = tokio::select! {
+            biased;
+            responses = join_all(requests) => responses,
+            never = self.close_sessions_of_users(&waiting) => match never {},
+        };
         let timed_out = ends.drain.is_none() && responses.iter().any(std::result::Result::is_err);
         let mut refused = Vec::new();
         for response in responses {

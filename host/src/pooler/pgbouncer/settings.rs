@@ -15,6 +15,7 @@
 //! while other ones are active, so that a restarted agent can restore them.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -31,6 +32,7 @@ const LOGIN_RETRY: &str = "server_login_retry";
 const IDLE_TIMEOUT: &str = "server_idle_timeout";
 /// A server connection that has been idle for this many seconds is closed before a pause.
 const SHORT_IDLE_TIMEOUT: &str = "0.05";
+const FAST_CLOSE: &str = "server_fast_close";
 const WAIT_TIMEOUT: &str = "query_wait_timeout";
 /// Less than the time from a move to [`PgBouncerDriver::end_stranded_logins`], in seconds.
 const SHORT_WAIT_TIMEOUT: &str = "1.9";
@@ -44,6 +46,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 /// Longest wait for a moment without any login, before the first database is paused.
 const LOGIN_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The values that apply from right before a pause to its end, for the given original settings.
 fn in_a_pause(original: &BTreeMap<String, String>, hold: Duration) -> Vec<(&str, String)> {
@@ -69,7 +72,8 @@ fn at_the_end(original: &BTreeMap<String, String>, hold: Duration) -> Vec<(&str,
 
 /// The settings that pgleap may change, with their running values.
 fn changeable(running: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let names = [MINIMUM_POOL, LOGIN_RETRY, IDLE_TIMEOUT].into_iter().chain(status::CLIENT_TIMEOUTS);
+    let names =
+        [MINIMUM_POOL, LOGIN_RETRY, IDLE_TIMEOUT, FAST_CLOSE].into_iter().chain(status::CLIENT_TIMEOUTS);
     names.filter_map(|name| Some((name.to_owned(), running.get(name)?.clone()))).collect()
 }
 
@@ -156,6 +160,29 @@ impl PgBouncerDriver {
         };
         saved.save(&self.config.state_dir)?;
         Ok(saved)
+    }
+
+    /// While `PAUSE` waits, disconnects the clients of users in session mode between two transactions. `KILL` would also
+    /// disconnect the other users. After a failure, the pause is not acquired in time.
+    pub(super) async fn close_sessions_of_users(&mut self, aliases: &[&String]) -> Infallible {
+        let users = self.closing_users.clone();
+        let mut round = async || -> Result<()> {
+            let console = self.control().await?;
+            for alias in status::held_by(console, &users).await?.iter().filter(|name| aliases.contains(name))
+            {
+                console.run(&command(FAST_CLOSE, "1")).await?;
+                console.run(&format!("RECONNECT {}", quoted(alias))).await?;
+            }
+            Ok(())
+        };
+        while !users.is_empty() {
+            sleep(SESSION_POLL_INTERVAL).await;
+            if let Err(error) = round().await {
+                tracing::warn!(%error, "could not disconnect the clients in session mode");
+                break;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Lets idle server connections time out once. The timeout applies to the whole process, so nothing is
@@ -251,6 +278,7 @@ impl PgBouncerDriver {
             let mut ours = saved.at_the_end();
             ours.push((IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT.to_owned()));
             ours.push((WAIT_TIMEOUT, SHORT_WAIT_TIMEOUT.to_owned()));
+            ours.push((FAST_CLOSE, "1".to_owned()));
             let ours = ours
                 .iter()
                 .filter(|(name, ours)| running.get(*name).is_some_and(|running| same(running, ours)));

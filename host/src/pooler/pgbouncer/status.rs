@@ -145,17 +145,22 @@ pub async fn busy(console: &Console, aliases: &[String]) -> Result<Vec<i32>> {
     Ok(pids.into_iter().collect())
 }
 
-/// The databases with clients in session mode: all of them if a user has that mode.
-pub fn session_databases(
-    moved: &[&Database],
-    settings: &BTreeMap<String, String>,
-    users: &[String],
-) -> Vec<String> {
+/// The databases in session mode.
+pub fn session_databases(moved: &[&Database], settings: &BTreeMap<String, String>) -> Vec<String> {
     let general = settings.get("pool_mode").map_or("session", String::as_str);
-    let is_session = |database: &&&Database| {
-        !users.is_empty() || database.pool_mode.as_deref().unwrap_or(general) == "session"
-    };
+    let is_session = |database: &&&Database| database.pool_mode.as_deref().unwrap_or(general) == "session";
     moved.iter().filter(is_session).map(|database| database.name.clone()).collect()
+}
+
+/// The databases in which one of these users holds a server connection that is not yet marked for closing.
+pub async fn held_by(console: &Console, users: &[String]) -> Result<BTreeSet<String>> {
+    let rows = console.run("SHOW SERVERS").await?;
+    let held = rows.iter().filter(|row| {
+        column(row, "user").is_some_and(|name| users.iter().any(|user| user == name))
+            && column(row, "state") == Some("active")
+            && column(row, "close_needed") == Some("0")
+    });
+    Ok(held.filter_map(|row| column(row, "database")).map(str::to_owned).collect())
 }
 
 /// Returns a note about pools in session mode, or an error if they are refused.
@@ -165,7 +170,7 @@ pub fn session_pools(
     users: &[String],
     sessions: SessionPools,
 ) -> Result<Option<String>> {
-    let by_database = session_databases(moved, settings, &[]);
+    let by_database = session_databases(moved, settings);
     let mut which = Vec::new();
     if !by_database.is_empty() {
         which.push(format!("for {}", by_database.join(", ")));
