@@ -3,6 +3,7 @@
 
 pub mod balancer;
 pub mod fence;
+pub mod installation;
 pub mod patroni;
 pub mod pg;
 pub mod pooler;

@@ -21,6 +21,8 @@ const OUT_OF_SERVICE: u32 = 0x3f;
 /// Values of `srv_op_state` for a server that serves: running, and starting (slowstart). 0 is stopped, and 3
 /// is stopping (soft-stop, takes no new sessions).
 const RUNNING: [u32; 2] = [1, 2];
+/// A value of `srv_check_result`.
+const CHECK_FAILED: u32 = 2;
 
 /// The result of a server's latest health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +79,41 @@ impl ServerStatus {
     /// Whether the server is up, and has not failed its latest check.
     pub fn is_healthy(&self) -> bool {
         self.up && matches!(self.last_check, LastCheck::Absent | LastCheck::Passed)
+    }
+}
+
+/// Where a server sends its clients and its checks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// Name of the backend.
+    pub backend: String,
+    /// Name of the server.
+    pub server: String,
+    /// Where clients go.
+    pub address: SocketAddr,
+    /// 0: the same port, or HAProxy is older than 2.4.
+    pub check_port: u16,
+    /// Whether its checks have it running.
+    pub is_up: bool,
+    /// Whether it is neither in maintenance nor drained.
+    pub is_in_service: bool,
+    /// It is up, and has not failed its latest check.
+    pub passes: bool,
+}
+
+impl Route {
+    fn of(row: &Row) -> Option<Route> {
+        let number = |column: &str| row.get(column)?.parse::<u32>().ok();
+        let is_up = RUNNING.contains(&number("srv_op_state")?);
+        Some(Route {
+            backend: row.get("be_name")?.clone(),
+            server: row.get("srv_name")?.clone(),
+            address: address(row)?,
+            check_port: row.get("srv_check_port").and_then(|port| port.parse().ok()).unwrap_or(0),
+            is_up,
+            is_in_service: number("srv_admin_state")? & OUT_OF_SERVICE == 0,
+            passes: is_up && number("srv_check_result")? != CHECK_FAILED,
+        })
     }
 }
 
@@ -153,6 +190,21 @@ impl Runtime<'_> {
                      scur and stot. This version of HAProxy is not known to work.",
                 )
         })
+    }
+
+    /// The command with which [`Runtime::routes`] reads one backend.
+    pub fn routes_command(backend: &str) -> String {
+        format!("show servers state {backend}")
+    }
+
+    /// The servers of these backends that have a TCP address.
+    pub async fn routes(&self, backends: impl Iterator<Item = &str>) -> Result<Vec<Route>> {
+        let commands =
+            backends.map(|name| validate_name("backend", name).map(|()| Runtime::routes_command(name)));
+        let states = self.run(&commands.collect::<Result<Vec<_>>>()?.join("; ")).await?;
+        let rows = table(states.lines().skip_while(|line| !line.starts_with('#')), ' ')
+            .ok_or_else(|| self.unexpected_response("show servers", "state", &states))?;
+        Ok(rows.iter().filter_map(Route::of).collect())
     }
 
     /// The ID of the process that serves the socket. A reload starts a new one.

@@ -16,7 +16,8 @@ use tokio::sync::Mutex;
 
 use self::fallback::Fallback;
 pub use self::fallback::Fitness;
-use self::haproxy::{Runtime, ServerStatus};
+use self::haproxy::ServerStatus;
+pub use self::haproxy::{Route, Runtime};
 use self::weights::{Guard, Server, ceiling, floor, weights, whole};
 use crate::state::records::{self, KeptBalancer};
 use crate::task::{Scope, Task, table};

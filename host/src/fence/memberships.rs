@@ -32,7 +32,8 @@ pub async fn remember(state_dir: &Path, operation: &str, node: &Node, session: &
     let file = super::hba_file_of(session).await?;
     let rules = hba::expanded(&file.original()?, hba::beside(file.path()), node.major)?;
     let names = hba::questions(&rules.text, node.major);
-    let sql = "SELECT array_agg(rolname::text) FILTER (WHERE rolsuper OR rolreplication), array_agg('+' || rolname) \
+    let sql = "SELECT array_agg(rolname::text) FILTER (WHERE rolsuper OR rolreplication \
+          OR pg_has_role(oid, to_regrole('pg_read_all_stats')::oid, 'MEMBER')), array_agg('+' || rolname) \
         FROM pg_roles";
     let row = session.query_one(sql, &[]).await.with_context(|| "could not list the roles")?;
     let (roles, groups): (Vec<String>, Vec<String>) = (row.get(0), row.get(1));

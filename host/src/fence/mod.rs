@@ -256,7 +256,11 @@ async fn prepare_with(
     logins.retain(|login| !login.is_empty());
     logins.sort_unstable();
     logins.dedup();
-    let patroni = own_patroni::find(config, node, session.as_ref()).await?;
+    let mut patroni = own_patroni::find(config, node, session.as_ref()).await?;
+    // Exporters come from the same addresses, and are tolerated in the same way as long as they write nothing.
+    if !patroni.users.is_empty() {
+        patroni.users.extend(config.installation.monitor_roles.iter().cloned());
+    }
     let rewind = match rewind {
         Some(rewind) => rewind,
         None if patroni.users.is_empty() || file.content()? == Content::Open => Rewind::default(),

@@ -17,6 +17,7 @@ use pgleap_system::wait::Wait;
 use serde_json::Value;
 
 use super::{Daemon, check_scope, open, rest};
+use crate::installation::links::is_same;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::{data_dir, standby};
 
@@ -101,7 +102,7 @@ pub fn disabled(file: &Path) -> PathBuf {
     format!("{}.pgleap-disabled", file.display()).into()
 }
 
-pub(super) fn is_primary(status: &Status) -> bool {
+pub(crate) fn is_primary(status: &Status) -> bool {
     matches!(status.role.as_str(), "primary" | "master")
 }
 
@@ -131,8 +132,7 @@ impl Daemon<'_> {
         let parsed =
             Config::parse(&std::fs::read_to_string(file).with_context(context)?, &file.to_string_lossy())
                 .with_context(context)?;
-        if parsed.scope != self.patroni.scope || Path::new(&parsed.data_dir) != Path::new(&self.node.data_dir)
-        {
+        if parsed.scope != self.patroni.scope || !is_same(&parsed.data_dir, &self.node.data_dir) {
             return Err(refusal(format!(
                 "\"{}\" in agent.toml is not the configuration of node {}",
                 file.display(),
@@ -252,6 +252,24 @@ impl Daemon<'_> {
                     || is_silent
                     || status["replication_state"] == "streaming"
                     || status["tags"]["nostream"] == true)
+        })
+    }
+
+    /// Why a failover could not choose this member. Nothing is said about one whose tags forbid that.
+    pub async fn election_obstacle(&self) -> Result<Option<&'static str>> {
+        check_scope(self.rest(), &self.patroni).await?;
+        let status: Value =
+            self.rest().get("/patroni").await.with_context(|| "could not get Patroni's status")?;
+        let tags = &status["tags"];
+        let has_no_priority = tags["failover_priority"].as_i64().is_some_and(|priority| priority < 1);
+        Ok(if status["pause"] == true {
+            Some("the cluster is paused")
+        } else if is_on(tags, "nofailover") || has_no_priority {
+            None
+        } else if status["watchdog_failed"] == true {
+            Some("its watchdog is required, and does not work")
+        } else {
+            (!self.has_joined().await).then_some("it does not stream from the leader")
         })
     }
 

@@ -9,6 +9,7 @@
 mod daemon;
 pub mod dynamic;
 mod hba;
+pub mod keys;
 pub mod member;
 mod membership;
 mod port;
@@ -21,18 +22,21 @@ pub mod takeover_pin;
 mod template;
 mod validator;
 
-use std::path::Path;
 use std::time::Duration;
 
-use pgleap_common::patroni::{Access, Address, Cluster, Config, Rest, Status};
+use pgleap_common::patroni::{Access, Address, Cluster, Config, PATCH, Rest, Status};
 use pgleap_proto::agent::Complaint;
 use pgleap_proto::node::{Node, Patroni};
 use pgleap_system::config::{AgentConfig, PatroniConfig};
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
+use serde_json::{Value, json};
+
+use crate::installation::links::is_same;
 
 pub use daemon::{Daemon, MemberView, Role, to_come};
 pub use hba::{Source, disowned, is_written_by_patroni, lies, source};
+pub(crate) use membership::is_primary;
 pub use membership::{check_config_dir, check_has_leader, disabled, permanent_slot, required_standbys};
 pub use seed::{Seed, seed_facts, seed_rules};
 pub use streams::Streams;
@@ -85,7 +89,7 @@ pub fn member_of(config: &AgentConfig, node: &Node) -> Option<Config> {
         let text = std::fs::read_to_string(path).ok()?;
         Config::parse(&text, &path.display().to_string()).ok()
     });
-    members.find(|file| Path::new(&file.data_dir) == Path::new(&node.data_dir))
+    members.find(|file| is_same(&file.data_dir, &node.data_dir))
 }
 
 fn access(config: &AgentConfig, scope: &str) -> Result<Access> {
@@ -138,11 +142,21 @@ pub async fn member_name(rest: &Rest, status: &Status, cluster: &Cluster) -> Str
     status.patroni.name.clone()
 }
 
+const DEFAULT_LOOP_WAIT_SECONDS: u64 = 10;
+
+/// A patch that only starts a cycle of the HA loop.
+fn no_change() -> Value {
+    json!({"pgleap_none": null})
+}
+
 /// Waits until every reachable member has run a complete cycle of its HA loop. After that, no member uses the
 /// earlier configuration. `entry` is the scope whose `[[patroni]]` says how to reach the members. Returns
 /// the names of unreachable members.
 pub async fn cycles(config: &AgentConfig, entry: &str, rest: &Rest, limit: Duration) -> Result<Vec<String>> {
     let cluster: Cluster = rest.get("/cluster").await.with_context(|| "could not list Patroni's members")?;
+    let dynamic: Value =
+        rest.get("/config").await.with_context(|| "could not read Patroni's dynamic configuration")?;
+    let loop_wait = Duration::from_secs(dynamic["loop_wait"].as_u64().unwrap_or(DEFAULT_LOOP_WAIT_SECONDS));
     let one = |name: String, api_url: String| async move {
         let polling = async {
             let rest = open(config, entry, &api_url)?;
@@ -150,7 +164,11 @@ pub async fn cycles(config: &AgentConfig, entry: &str, rest: &Rest, limit: Durat
                 async || rest.get::<Status>("/patroni").await.map(|status| status.dcs_last_seen);
             let mut last =
                 dcs_last_seen_at().await.with_context(|| format!("could not query member {name}"))?;
-            let (mut changes, wait) = (0, Wait::of(limit));
+            let (mut changes, wait) = (0, Wait::of(limit + loop_wait));
+            // Any client's `GET /cluster` changes that time too. So the loop has to be woken, or be due.
+            if rest.change(PATCH, "/config", &no_change()).await.is_err() {
+                tokio::time::sleep(loop_wait).await;
+            }
             // The first cycle may have begun before this call, so a second one has to end, too.
             while changes < 2 {
                 if !wait.again().await {

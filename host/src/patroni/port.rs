@@ -102,7 +102,7 @@ impl Daemon<'_> {
 
     /// Starts a cycle of the HA loop, with a patch that changes nothing.
     pub(super) async fn wake(&self) -> Result<()> {
-        self.patch(&json!({"pgleap_none": null})).await
+        self.patch(&super::no_change()).await
     }
 
     /// The same on all members that allow it. The others notice a change within `loop_wait`.

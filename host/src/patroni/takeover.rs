@@ -13,7 +13,6 @@ use pgleap_system::config::{AgentConfig, TakeoverConfig};
 use pgleap_system::context::Context;
 use pgleap_system::durable;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
-use pgleap_system::program::Program;
 use pgleap_system::wait::Wait;
 use serde_json::{Value, json};
 
@@ -21,7 +20,9 @@ use super::daemon::DYNAMIC_CONFIG_CACHE;
 use super::membership::{disabled, is_on, is_primary, rename};
 use super::port::HeldPort;
 use super::takeover_files::{lost_edit, member_file, set_options};
-use super::{Daemon, rest, takeover_pin as pin};
+use super::{Daemon, keys, rest, takeover_pin as pin};
+use crate::installation::backups::PgBackRest;
+use crate::installation::links;
 use crate::pg::ctl::{self, ServerState};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -76,6 +77,12 @@ impl Takeover<'_> {
                 format!("set {}={} in \"{}\"", option.name, option.value, option.file.display()),
             );
         }
+        // A member that was cloned meanwhile has none yet. The tests at the end report a failure.
+        if let Some(backups) = &cx.config.installation.backups
+            && let Err(error) = PgBackRest(&backups.new).create_stanza().await
+        {
+            cx.report.log("pgleap", error.to_string());
+        }
         if old.has_left() {
             rename(&old.disabled_file()?, format!("{}.{}", old.file()?.display(), old.node.major).as_ref())?;
         }
@@ -83,7 +90,8 @@ impl Takeover<'_> {
         let cluster: Cluster = after.rest().get("/cluster").await.unwrap_or_default();
         if self.statuses(old.scope()).await.len() == self.members.len()
             && let Some(leader) = cluster.members.iter().find(|member| member.role == "leader")
-            && let Err(error) = self.remove_keys(old.file()?, new.scope(), &leader.name).await
+            && let Err(error) =
+                keys::remove(new.takeover()?, &new.disabled_file()?, new.scope(), Some(&leader.name)).await
         {
             cx.report.log("pgleap", Code::DcsKeysRemain.annotate(error.to_string()));
         }
@@ -107,12 +115,12 @@ impl Takeover<'_> {
     async fn leave(&self, before: &Daemon<'_>) -> Result<Option<HeldPort>> {
         let Takeover { cx, old, new, .. } = self;
         let text = new.file_after_takeover(old)?;
+        new.move_links(cx).await?;
         if !before.has_left() {
             before.start(cx).await?;
             self.until("responded", || async { before.is_running().await.unwrap_or(false) }).await?;
-            // Without the name of its leader, patronictl refuses to remove a cluster that has one.
             if self.statuses(old.scope()).await.is_empty() {
-                self.remove_keys(new.file()?, old.scope(), "").await?;
+                keys::remove(new.takeover()?, &old.disabled_file()?, old.scope(), None).await?;
             }
             let dynamic = self.pause(before).await?;
             self.until("been paused on all members", || async {
@@ -227,18 +235,6 @@ impl Takeover<'_> {
         }
         Ok(())
     }
-
-    /// The REST API cannot do this, and `patronictl` reads its confirmations from standard input.
-    async fn remove_keys(&self, file: &Path, scope: &str, leader: &str) -> Result<()> {
-        let script = r#"printf '%s\n' "$2" 'Yes I am aware' "$3" | "$0" -c "$1" remove -- "$2""#;
-        let (patronictl, file) = (self.new.takeover()?.patronictl.to_string_lossy(), file.to_string_lossy());
-        let program = Program::new("/bin/sh").args(["-c", script, &patronictl, &file, scope, leader]);
-        program.env("LC_ALL", "C.UTF-8").run().await.map(drop).map_err(|error| {
-            error
-                .context(format!("could not remove the keys of cluster {scope} from the DCS"))
-                .with_hint("If it still has a leader, stop that member, wait for its ttl, then retry.")
-        })
-    }
 }
 
 /// The status at this address, unless an old member responds there.
@@ -267,10 +263,10 @@ impl Daemon<'_> {
         self.own.takeover.is_some()
     }
 
-    /// Whether Patroni may publish the member in Consul's DNS. Its environment can set what the file leaves open.
+    /// Whether Patroni publishes the member in Consul's DNS, which it does not by default.
     pub fn registers_service(&self) -> bool {
         let file = self.text().ok().and_then(|text| document(&text, "").ok());
-        file.is_none_or(|file| !file["consul"].is_null() && file["consul"]["register_service"] != false)
+        file.is_none_or(|file| is_on(&file["consul"], "register_service"))
     }
 
     /// Whether a virtual address follows the leader of the scope that this member takes over.
@@ -286,6 +282,16 @@ impl Daemon<'_> {
         Ok(())
     }
 
+    /// Has the installer's links lead to the new directories. The old member is stopped by now.
+    async fn move_links(&self, cx: &Context) -> Result<()> {
+        let TakeoverConfig { links, move_links, .. } = self.takeover()?;
+        if links.iter().all(|(link, target)| links::is_same(link, target)) {
+            return Ok(());
+        }
+        links::carry_neighbors(links, &self.node.data_dir)?;
+        self.command(cx, "move_links", move_links).await
+    }
+
     fn text(&self) -> Result<String> {
         let file = if self.has_left() { self.disabled_file()? } else { self.file()?.to_owned() };
         std::fs::read_to_string(&file).with_context(|| format!("could not read file \"{}\"", file.display()))
@@ -295,7 +301,7 @@ impl Daemon<'_> {
         let own = Config::parse(&self.text()?, &self.file()?.to_string_lossy())
             .with_context(|| "could not take over the old service")?;
         let own = Config { rest: Some(self.rest().address().clone()), ..own };
-        member_file(&old.text()?, &old.file()?.to_string_lossy(), &own, &self.takeover()?.replace)
+        member_file(&old.text()?, &old.file()?.to_string_lossy(), &own, self.takeover()?)
     }
 
     /// Fails if this member is meant to take over the old one's file, and could not, or would lose an edit.

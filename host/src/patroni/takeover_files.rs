@@ -5,13 +5,14 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use pgleap_common::patroni::{Config, document};
-use pgleap_system::config::IniOption;
+use pgleap_system::config::{IniOption, TakeoverConfig};
 use pgleap_system::durable;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde_json::Value;
 
 use super::port::with_port;
 use super::validator::port;
+use crate::installation::links::through;
 
 /// Replaces each key where it is not part of a longer name. The longest key wins.
 pub fn replaced(mut text: &str, pairs: &BTreeMap<String, String>) -> String {
@@ -40,8 +41,10 @@ pub fn replace_in(value: &mut Value, pairs: &BTreeMap<String, String>) {
     }
 }
 
-/// The old member's file with the directories and the ports of the `new` one.
-pub fn member_file(text: &str, path: &str, new: &Config, pairs: &BTreeMap<String, String>) -> Result<String> {
+/// The old member's file with the directories and the ports of the `new` one. Paths through links that move stay.
+pub fn member_file(text: &str, path: &str, new: &Config, takeover: &TakeoverConfig) -> Result<String> {
+    let linked = |path: &String| through(&takeover.links, path);
+    let pairs = &BTreeMap::from_iter(takeover.replace.iter().map(|(from, to)| (from.clone(), linked(to))));
     let context = || format!("cannot adapt file \"{path}\" to the new cluster");
     let refusal =
         |detail: &str| Err(StepError::new(Code::PatroniFileMismatch, context()).with_detail(detail));
@@ -66,9 +69,12 @@ pub fn member_file(text: &str, path: &str, new: &Config, pairs: &BTreeMap<String
         text = with_port(&text, from, to);
     }
     let file = Config::parse(&text, path).with_context(context)?;
-    let places =
-        |file: &Config| [&file.data_dir, &file.config_dir, &file.bin_dir].map(std::path::PathBuf::from);
-    let archive = |file: &Config| file.parameters.get("archive_command").cloned().unwrap_or_default();
+    let places = |file: &Config| {
+        [&file.data_dir, &file.config_dir, &file.bin_dir].map(linked).map(std::path::PathBuf::from)
+    };
+    let targets = takeover.links.iter().map(|(link, target)| (target.clone(), link.clone())).collect();
+    let archive =
+        |file: &Config| replaced(file.parameters.get("archive_command").map_or("", String::as_str), &targets);
     if ports(&file) != ports(new) || port(&file.connect_address) != port(&new.listen) {
         refusal("Each listen and connect_address must have a port, and a line of its own.")
     } else if (&file.name, &file.scope, places(&file)) != (&new.name, &old.scope, places(new)) {
@@ -179,9 +185,13 @@ mod tests {
         let (old, expected) = (file(8008, 5432, 15, ""), file(8009, 5433, 18, "  bin_dir: /bin\n"));
         let new = Config::parse(&expected.replace("scope: a", "scope: b"), "").unwrap();
         let all = [("/d/15", "/d/18"), ("/wal/15", "/wal/18")];
-        assert_eq!(member_file(&old, "f", &new, &pairs(&all)).unwrap(), expected);
+        let takeover =
+            |replace: &[_]| TakeoverConfig { replace: pairs(replace), ..TakeoverConfig::default() };
+        assert_eq!(member_file(&old, "f", &new, &takeover(&all)).unwrap(), expected);
+        let linked = TakeoverConfig { links: pairs(&[("/d/15", "/d/18")]), ..takeover(&all) };
+        assert_eq!(member_file(&old, "f", &new, &linked).unwrap(), expected.replace("/d/18", "/d/15"));
         for (some, word) in [(&all[..1], "archive_command"), (&all[1..], "directories")] {
-            assert!(member_file(&old, "f", &new, &pairs(some)).unwrap_err().detail.contains(word));
+            assert!(member_file(&old, "f", &new, &takeover(some)).unwrap_err().detail.contains(word));
         }
     }
 

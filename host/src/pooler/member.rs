@@ -17,10 +17,10 @@ use tokio::time::{Instant, timeout};
 
 use super::driver::{Ends, of};
 use super::{Key, Poolers, restart};
-use crate::patroni;
 use crate::state::events;
 use crate::state::records::{self, Record};
 use crate::task::{Scope, table};
+use crate::{installation, patroni};
 
 /// Longer than the time that a load balancer needs to stop sending writers to a former leader.
 pub const FALL_TIME: Duration = Duration::from_secs(15);
@@ -44,9 +44,12 @@ pub(super) fn for_reads<'a>(
     neighbor.or_else(|| standbys.iter().cycle().nth(member.position as usize)).copied().unwrap_or(primary)
 }
 
+fn is_primary(status: &Value) -> bool {
+    status["role"] == "primary" || status["role"] == "master"
+}
+
 /// Where the pooler belongs, given Patroni's reply for each new node. `None`: unknown.
 fn target<'a>(member: &'a Member, has_writers: bool, new: &[Value]) -> Option<&'a Node> {
-    let is_primary = |status: &Value| status["role"] == "primary" || status["role"] == "master";
     let running = || member.new.iter().zip(new).filter(|(_, status)| status["state"] == "running");
     let (primary, status) = running()
         .filter(|(_, status)| is_primary(status))
@@ -140,7 +143,10 @@ async fn round(poolers: Weak<Poolers>, key: Key) -> Result<()> {
         join_all(member.new.iter().map(|node| new_status(config, node, old)))
     );
     let (slot, is_replica) = (poolers.slot(&key), own["role"] == "replica");
-    if !is_replica {
+    // Without an old leader, HAProxy sends the writers to the host of the new one.
+    let is_beside_primary =
+        member.new.iter().zip(&new).any(|(node, status)| node.host == old.host && is_primary(status));
+    if !is_replica || is_beside_primary && !installation::has_old_leader(config).await {
         slot.lock().await.writers_until = Some(Instant::now() + FALL_TIME);
     }
     let has_writers = slot.lock().await.writers_until > Some(Instant::now());

@@ -25,7 +25,9 @@ use crate::pg::ctl::{self, ServerState, StopMode};
 /// text passes through two shells (`start_postmaster` in pg_upgrade/server.c, then pg_ctl).
 const OLD_SERVER_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names= -c max_logical_replication_workers=0 \
                      -c cron.launch_active_jobs=off";
-/// The part of them that PostgreSQL 9.6 lacks.
+/// The copied configuration would send the restored schema to the log of the production server on this host.
+const OWN_LOG: &str = "-c logging_collector=off -c log_destination=stderr";
+/// The part of the old server's options that PostgreSQL 9.6 lacks.
 const NO_WORKERS: &str = " -c max_logical_replication_workers=0";
 
 /// Maximum length of the quoted text of a failed check. The evidence has the rest.
@@ -63,12 +65,13 @@ pub fn command(
     if mode == Mode::CheckLive {
         program = program.args(["--check", "--old-port", &seed.port.to_string()]);
     }
-    let mut old_options = format!("{OLD_SERVER_OPTIONS}{}", config_file(seed)?);
+    let mut old_options = format!("{OLD_SERVER_OPTIONS} {OWN_LOG}{}", config_file(seed)?);
     if PgVersion(seed.major).needs_pglogical() {
         old_options = old_options.replace(NO_WORKERS, "");
     }
     program = program.args(["--old-options", &old_options]);
-    let new_options = format!("-c archive_mode=off -c synchronous_standby_names={}", config_file(node)?);
+    let new_options =
+        format!("{OWN_LOG} -c archive_mode=off -c synchronous_standby_names={}", config_file(node)?);
     program = program.args(["--new-options", &new_options]);
     program.dir = Some(work_dir.to_owned());
     Ok(program)

@@ -38,6 +38,8 @@ pub struct Files {
     pub files: Vec<ConfigFile>,
     /// The settings of `[pgbouncer]`, in the order in which PgBouncer reads them.
     pub settings: Vec<(String, String)>,
+    /// The options of each entry in `[users]`.
+    pub users: Vec<String>,
 }
 
 impl Files {
@@ -98,6 +100,7 @@ impl Files {
                             entries.push(entry);
                         }
                         "pgbouncer" => self.settings.push((entry.name, value.to_owned())),
+                        "users" => self.users.push(value.to_owned()),
                         _ => {}
                     }
                 }
@@ -316,6 +319,7 @@ mod tests {
             roots: vec![directory.path().to_owned()],
             health_listen: None,
             agent_check_listen: None,
+            installation: Default::default(),
             max_saved_size: None,
             start_triggers: Default::default(),
             programs: Vec::new(),

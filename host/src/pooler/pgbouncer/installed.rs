@@ -28,6 +28,8 @@ pub struct Installed {
     pub settings: BTreeMap<String, String>,
     /// The connection strings of `[databases]`.
     entries: Vec<String>,
+    /// The options in `[users]`.
+    users: Vec<String>,
 }
 
 impl Installed {
@@ -38,6 +40,7 @@ impl Installed {
             entries: all.entries().map(|(_, value)| value.to_owned()).collect(),
             files: all.files.into_iter().map(|file| file.path).collect(),
             settings: all.settings.into_iter().collect(),
+            users: all.users,
         })
     }
 
@@ -56,6 +59,12 @@ impl Installed {
                 .then(|| own.or_else(|| self.settings.get(option).cloned()).unwrap_or_default())
         };
         self.entries.iter().filter_map(value).collect()
+    }
+
+    /// Whether a user has a pool in session mode, whatever the mode of the entry is.
+    pub fn has_session_user(&self) -> bool {
+        let mut options = self.users.iter().filter_map(|options| pairs(options).ok()).flatten();
+        options.any(|pair| pair.key == "pool_mode" && pair.value == "session")
     }
 
     /// Its `auth_file`, or the one that it would get.

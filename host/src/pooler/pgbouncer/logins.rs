@@ -76,7 +76,9 @@ impl PgBouncerDriver {
                         before: before.clone(),
                         after: after.clone(),
                         is_new: user == remote_user,
+                        // The playbook adds the remote user's, except with `--check`.
                         lacks_password: option("password").is_empty()
+                            && !(user == remote_user && self.config.installation.preview.is_some())
                             && passwords.as_ref().is_some_and(|text| lacks_password(text, user, there)),
                     });
                 }
