@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -91,6 +92,13 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
+    /// Pass the agent's commands to HAProxy. Started only by systemd, with pgleap-haproxy.socket as standard input.
+    #[command(hide = true)]
+    Relay {
+        /// Configuration file.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
     /// Act as the remote shell for rsync during a relink. Started only by rsync.
     #[command(hide = true)]
     Rsh(pgleap_agent::relink::RshArguments),
@@ -114,6 +122,7 @@ Configuration (unknown keys are rejected):
   [[hook]]                            # an application that switches its own connections: docs/hooks.md
   name = \"shop\"
   exec = [\"/opt/shop/flip\"]         # or url = \"http://127.0.0.1:8080/pgleap\"
+  roles = [\"app\"]                     # whose sessions it redirects
 
   [[archive]]                         # the WAL archive of a new cluster: docs/fleet-file.md
   name = \"ledger18\"
@@ -168,6 +177,7 @@ fn main() -> ExitCode {
             exit_code(forget_group(&config, abandon_steps), Code::CommandFailed)
         }
         Command::StandIn { config } => exit_code(stand_in(&config), Code::CommandFailed),
+        Command::Relay { config } => exit_code(relay(&config), Code::CommandFailed),
         // Both run without a runtime, because they must stay single-threaded.
         Command::ExecJob { directory, parent: None } => pgleap_system::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
@@ -208,6 +218,11 @@ fn forget_group(config: &std::path::Path, abandon_steps: bool) -> anyhow::Result
 
 fn stand_in(config: &std::path::Path) -> anyhow::Result<()> {
     pgleap_agent::monitor::reads::stand_in::run(&AgentConfig::load(config)?)
+}
+
+fn relay(config: &std::path::Path) -> anyhow::Result<()> {
+    let listener = io::stdin().as_fd().try_clone_to_owned()?.into();
+    Ok(pgleap_host::installation::relay::serve(&listener, &AgentConfig::load(config)?.installation)?)
 }
 
 fn run(config: &std::path::Path, format: LogFormat, filter: &str) -> anyhow::Result<()> {

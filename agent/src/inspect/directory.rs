@@ -69,6 +69,7 @@ mod tests {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            installation: Default::default(),
             max_saved_size: None,
             start_triggers: Default::default(),
             programs: Vec::new(),

@@ -8,6 +8,7 @@ mod configuration;
 mod directory;
 mod host;
 pub mod lag;
+mod member;
 mod outage;
 mod patroni;
 mod reach;
@@ -23,6 +24,7 @@ use nix::unistd::{AccessFlags, eaccess};
 use pgleap_common::pg_version::PgVersion;
 use pgleap_host::balancer;
 use pgleap_host::fence;
+use pgleap_host::installation::{haproxy, links};
 use pgleap_host::pg::{control, hba};
 use pgleap_host::pooler::{self, Ends, SessionPools};
 use pgleap_host::service;
@@ -58,6 +60,12 @@ const POOLER_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> InspectReply {
     if let Some(node) = &request.outage_of {
         return InspectReply { outage: outage::find(config, node).await, ..InspectReply::default() };
+    }
+    if let Some(query) = &request.member {
+        return InspectReply {
+            member: Some(Box::pin(member::facts(config, query)).await),
+            ..InspectReply::default()
+        };
     }
     if let Some(query) = &request.service {
         return InspectReply { service: Some(service::facts(query, "").await), ..InspectReply::default() };
@@ -98,13 +106,19 @@ pub async fn inspect(config: &Arc<AgentConfig>, request: &InspectRequest) -> Ins
         balancers,
         unreadable_files,
         snapshot,
+        proxy: haproxy::facts(&config.installation).await,
         ..InspectReply::default()
     }
 }
 
 async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &InspectRequest) -> PoolerFacts {
+    let hook = match &pooler.kind {
+        Some(Kind::Hook(definition)) => Some(config.hook.iter().find(|hook| hook.name == definition.name)),
+        _ => None,
+    };
     let (server_pids, unknown) = match pgleap_host::pooler::server_pids(config, pooler).await {
         Ok(server_pids) => (server_pids, String::new()),
+        Err(_) if hook.is_some() => (Vec::new(), String::new()),
         Err(error) => (Vec::new(), error.to_string()),
     };
     let sessions = SessionPools::of(request.refuse_session_pools, false);
@@ -125,6 +139,7 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
     }
     let mut facts =
         PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves, ..PoolerFacts::default() };
+    facts.roles = hook.flatten().map(|hook| hook.roles.clone()).unwrap_or_default();
     // pgleap does not know the address that a hook connects to.
     if let Some((from, target)) = request.pooler_sources.first().zip(request.pooler_target.as_ref())
         && !matches!(pooler.kind, Some(Kind::Hook(_)))
@@ -214,6 +229,14 @@ async fn node_facts(config: &AgentConfig, query: &NodeQuery) -> NodeFacts {
             }
             match facts::read(node, &session, query).await {
                 Ok(mut server) => {
+                    // The server may know its directory by a link.
+                    if let Some(own) = server
+                        .settings
+                        .get_mut("data_directory")
+                        .filter(|own| links::is_same(own, &node.data_dir))
+                    {
+                        own.clone_from(&node.data_dir);
+                    }
                     if query.for_switchover {
                         server.configuration = Some(configuration::facts(config, node, &session).await);
                         if let Some(found) = &mut server.neighbors {

@@ -103,6 +103,8 @@ impl Monitor {
         if let Some(address) = config.agent_check_listen {
             tokio::spawn(reads::agent_check::serve(listen(address)?, monitors.clone(), ended.clone()));
         }
+        let nodes = monitors.clone();
+        pgleap_host::installation::start(&host, move || nodes.writer());
         tasks::fences::start(&host);
         pgleap_host::balancer::start(&host);
         pgleap_host::patroni::takeover_guard::start(&host);

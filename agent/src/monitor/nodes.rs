@@ -67,6 +67,12 @@ impl NodeMonitors {
             .collect()
     }
 
+    /// The cluster that accepts writes, on a host that has one operation.
+    pub(super) fn writer(&self) -> Option<Side> {
+        let primaries = lock(&self.primaries).values().find_map(|(_, primaries)| primaries.upgrade())?;
+        primaries.writer(pgleap_system::clock::now_us()).ok().map(|writer| writer.side)
+    }
+
     /// These nodes as the health checks see them.
     pub(super) fn views(&self) -> Vec<NodeView> {
         self.nodes().iter().map(|monitored| monitored.view()).collect()

@@ -185,7 +185,7 @@ impl Agent for AgentService {
         request: Request<CollectRequest>,
     ) -> Result<Response<Self::CollectStream>, Status> {
         self.callers.reads(&request, "collect statements")?;
-        let parts = Box::pin(self.collector.collect(&self.host.config.state_dir, request.into_inner())).await;
+        let parts = Box::pin(self.collector.collect(&self.host.config, request.into_inner())).await;
         let parts = parts.map_err(|error| error.into_status(tonic::Code::FailedPrecondition))?;
         Ok(Response::new(Box::pin(tokio_stream::iter(parts.into_iter().map(Ok)))))
     }

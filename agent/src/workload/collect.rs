@@ -12,6 +12,7 @@ use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_proto::workload::{CollectRequest, SampledResult, Statement, Work, Workload};
 use pgleap_system::blocking::off_runtime;
+use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Result, WithContext, required};
 use pgleap_workload::ledger::{Ledger, Reading};
 use pgleap_workload::{names, statement, tokens};
@@ -60,12 +61,12 @@ pub struct Collector(Arc<Mutex<()>>);
 
 impl Collector {
     /// The node's workload, in parts that fit into a message.
-    pub async fn collect(&self, state_dir: &Path, request: CollectRequest) -> Result<Vec<Workload>> {
+    pub async fn collect(&self, config: &AgentConfig, request: CollectRequest) -> Result<Vec<Workload>> {
         let node = required(&request.node, "node")?.clone();
         let session = sql::connect_any(&node).await?;
         let turn = self.0.clone().lock_owned().await;
         let file = (!request.operation.is_empty()).then(|| RecordFile {
-            state_dir: state_dir.to_owned(),
+            state_dir: config.state_dir.clone(),
             operation: request.operation.clone(),
             node: node.name.clone(),
         });
@@ -73,11 +74,15 @@ impl Collector {
         let stored = off_runtime(move || to_load.map_or(Ok(None), |file| file.load())).await?;
         let mut collected = stored.clone().unwrap_or_default();
         let statistics = collected.read_statistics(&node, &session).await?;
+        // Only a superuser can keep its sessions from being recorded, so pgleap's statements are among that login's.
+        // Exporters choose theirs by the server's version.
+        let mut tools = config.installation.monitor_roles.clone();
+        tools.extend(node.is_remote().then(|| node.superuser.clone()));
         off_runtime(move || {
             let _turn = turn;
             let now = jiff::Timestamp::now().as_second();
             let missing_statistics = match statistics {
-                Ok(statistics) => collected.add(&node, statistics, now),
+                Ok(statistics) => collected.add(&node, statistics, &tools, now),
                 Err(remedy) => remedy.to_owned(),
             };
             let missing_log = collected.read_log(&node, now).err().unwrap_or_default();
@@ -172,12 +177,16 @@ impl Collected {
         }))
     }
 
-    /// Returns why statements are missing.
-    fn add(&mut self, node: &Node, Statistics { database, version, rows }: Statistics, now: i64) -> String {
-        // Only a superuser can keep its sessions from being recorded, so pgleap's statements are among that login's.
-        let shared_login = node.is_remote().then_some(node.superuser.as_str());
+    /// Returns why statements are missing. Of the roles `tools`, only queries of users' tables count.
+    fn add(
+        &mut self,
+        node: &Node,
+        Statistics { database, version, rows }: Statistics,
+        tools: &[String],
+        now: i64,
+    ) -> String {
         let is_applications = |one: &Statement| {
-            Some(one.role.as_str()) != shared_login || names::is_about_users_data(&tokens::read(&one.text))
+            !tools.contains(&one.role) || names::is_about_users_data(&tokens::read(&one.text))
         };
         let readings = rows.iter().map(|row| {
             let key: String = row.get("key");

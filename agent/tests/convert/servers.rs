@@ -164,6 +164,7 @@ impl Servers {
             patroni: Vec::new(),
             health_listen: None,
             agent_check_listen: None,
+            installation: Default::default(),
             max_saved_size: None,
             start_triggers: Default::default(),
             programs: Vec::new(),

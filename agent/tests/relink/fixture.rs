@@ -362,6 +362,7 @@ fn config(at: &Path, host: &str) -> AgentConfig {
         patroni: Vec::new(),
         health_listen: None,
         agent_check_listen: None,
+        installation: Default::default(),
         max_saved_size: None,
         start_triggers: Default::default(),
         programs: Vec::new(),

@@ -15,6 +15,7 @@ use pgleap_proto::traffic::pooler::Kind;
 use pgleap_proto::{Code, Diagnostic};
 
 use super::Api;
+use super::dependents::Limit;
 use crate::driver::TrafficNow;
 use crate::explain::no_response;
 
@@ -73,7 +74,7 @@ impl Api {
             let login = Conninfo { host: address.clone(), port, sslmode, ..cluster.reach_old(from) };
             let query = ServiceQuery { node: Some(at.what.clone()), login: Some(login), database };
             let request = InspectRequest { service: Some(query), ..InspectRequest::default() };
-            let reason = match self.inspect_host(&at, request, false, CHECK_TIMEOUT).await.map(|reply| reply.service) {
+            let reason = match self.inspect_host(&at, request, false, Limit::Total(CHECK_TIMEOUT)).await.map(|reply| reply.service) {
                 // A declared balancer may send readers to either cluster.
                 Ok(Some(found)) => fault(&found, writes, (writes || cluster.balancers.is_empty()).then_some(major))?,
                 Ok(None) => format!("could not be tried on host {}: the agent returned no result", at.host),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pgleap_common::synchronous;
-use pgleap_proto::agent::{InspectRequest, PoolerFacts, ServerFacts};
+use pgleap_proto::agent::{InspectReply, InspectRequest, ServerFacts};
 use pgleap_proto::fleet::Blocker;
 use pgleap_proto::{Code, Diagnostic};
 
@@ -39,9 +39,10 @@ impl Api {
         source: &ServerFacts,
         accepted: &[String],
     ) -> Result<Option<Blocker>, Diagnostic> {
-        let declared = topology.poolers.len();
-        let mut first =
-            direct_clients(source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
+        let (poolers, replies) = (topology.poolers.len(), self.pooler_facts(topology).await);
+        let mut first = direct_clients(source, replies.iter(), poolers).unwrap_or_default();
+        let declared = poolers
+            + replies.iter().filter(|reply| reply.proxy.as_ref().is_some_and(|it| it.follows)).count();
         first.retain(|group, _| declared == 0 || !group.is_named(accepted));
         let (from, address) = (to.other(), topology.address(to));
         let consent =
@@ -53,7 +54,7 @@ impl Api {
         tokio::time::sleep(RECHECK_DELAY).await;
         let source = self.primary_facts(topology, to.other()).await?;
         let mut again =
-            direct_clients(&source, &self.pooler_facts(topology).await, declared).unwrap_or_default();
+            direct_clients(&source, self.pooler_facts(topology).await.iter(), poolers).unwrap_or_default();
         again.retain(|group, _| first.contains_key(group));
         Ok(consent(&again))
     }
@@ -72,15 +73,21 @@ impl Api {
         Some(by_name(blocker(error, Some(APPLY_PRIVILEGES), items), accept))
     }
 
-    /// Facts about every declared pooler whose agent responds.
-    async fn pooler_facts(&self, topology: &TrafficTopology) -> Vec<PoolerFacts> {
-        let calls = by_host(&topology.poolers).map(|(host, agent, poolers)| async move {
+    /// Facts about every declared pooler whose agent responds. Without any, the members may have an HAProxy that follows.
+    async fn pooler_facts(&self, topology: &TrafficTopology) -> Vec<InspectReply> {
+        let members =
+            topology.nodes.iter().filter(|(side, at)| *side == Side::Old && at.what.patroni.is_some());
+        let members = members
+            .filter(|_| topology.poolers.is_empty())
+            .map(|(_, at)| (&*at.host, &*at.agent, Vec::new()));
+        let hosts = Vec::from_iter(by_host(&topology.poolers).chain(members));
+        let calls = hosts.into_iter().map(|(host, agent, poolers)| async move {
             let request = InspectRequest { poolers, ..InspectRequest::default() };
             let mut client = self.agents.client(host, agent).await.ok()?;
             let reply = tokio::time::timeout(RPC_TIMEOUT, client.inspect(request)).await.ok()?.ok()?;
-            Some(reply.into_inner().poolers)
+            Some(reply.into_inner())
         });
-        join_all(calls).await.into_iter().flatten().flatten().collect()
+        join_all(calls).await.into_iter().flatten().collect()
     }
 }
 
@@ -104,7 +111,7 @@ fn direct_clients_blocker(
     let error = Diagnostic::new(Code::DirectClients, message)
         .with_detail(format!("The primary of the {from} cluster will reject their connections."))
         .with_hint(format!(
-            "Declare their pooler or a hook in the fleet file and apply it, or point them to \
+            "Declare their pooler, or a hook with their roles, or point them to \
              {address} yourself."
         ));
     if poolers == 0 {
@@ -246,7 +253,7 @@ mod tests {
             };
             let server =
                 ServerFacts { sessions: (0..clients).map(session).collect(), ..ServerFacts::default() };
-            direct_clients_blocker(&direct_clients(&server, &[], 0).unwrap(), poolers, Side::Old, "")
+            direct_clients_blocker(&direct_clients(&server, [].iter(), 0).unwrap(), poolers, Side::Old, "")
                 .unwrap()
                 .accept
         };

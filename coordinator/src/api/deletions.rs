@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Api;
+use super::dependents::Limit;
 use super::error::{find, invalid, precondition, refused};
 use super::traffic::finish_command;
 use crate::driver::{greet, observe_with};
@@ -131,7 +132,8 @@ impl Api {
             Extent::Copies => self.writes_since_command(operation, topology).await,
             // The primary has everything that its standby has.
             Extent::Standby => {
-                let error = self.inspect_neighbors(subscriber, true, RESPONSE_TIMEOUT).await.err();
+                let error =
+                    self.inspect_neighbors(subscriber, true, Limit::Total(RESPONSE_TIMEOUT)).await.err();
                 Vec::from_iter(error.map(|error| uninspected(&subscriber.what.name, &error)))
             }
             Extent::LocalWrites => {
@@ -159,7 +161,7 @@ impl Api {
     /// After a failover that the operation has not adopted, the primary is not the plan's. `check_dependents` reports a
     /// primary that cannot be inspected.
     async fn lost_redundancy(&self, kept: Side, topology: &TrafficTopology) -> Option<OnlyCopy> {
-        let nodes = self.inspect_cluster(topology, kept, RESPONSE_TIMEOUT).await;
+        let nodes = self.inspect_cluster(topology, kept, Limit::Total(RESPONSE_TIMEOUT)).await;
         let (primary, _) = nodes.iter().find(|(_, found)| {
             matches!(found, Ok(found) if found.receiver_name.is_empty() && found.receivers.is_empty())
         })?;
@@ -305,7 +307,7 @@ impl Api {
         let writer = operation.traffic.writer;
         let planned = &topology.leader(writer).what.name;
         let (mut is_promoted, mut reason) = (None, "it is a standby".to_owned());
-        for (at, found) in self.inspect_cluster(topology, writer, RESPONSE_TIMEOUT).await {
+        for (at, found) in self.inspect_cluster(topology, writer, Limit::Total(RESPONSE_TIMEOUT)).await {
             match found {
                 Ok(found) if found.receiver_name.is_empty() => {
                     *is_promoted.get_or_insert(false) |= at.what.name != *planned;
@@ -338,10 +340,11 @@ impl Api {
             // An agent may be restarting, but a lost host must not take as long as a search may.
             if is_for_command {
                 let wait = !operation.abandoned.contains(&at.host);
-                self.inspect_host(at, InspectRequest::default(), wait, RESPONSE_TIMEOUT).await?;
+                self.inspect_host(at, InspectRequest::default(), wait, Limit::Total(RESPONSE_TIMEOUT))
+                    .await?;
             }
             let request = InspectRequest { only_copies, ..InspectRequest::default() };
-            let reply = self.inspect_host(at, request, false, SEARCH_TIMEOUT).await?;
+            let reply = self.inspect_host(at, request, false, Limit::Total(SEARCH_TIMEOUT)).await?;
             reply.only_copies.ok_or_else(|| "the agent returned no result".to_owned())
         };
         let started = Instant::now();
@@ -367,7 +370,9 @@ impl Api {
         let request = InspectRequest { only_copies: Some(query), ..InspectRequest::default() };
         let hosts = BTreeMap::from_iter(topology.nodes.iter().map(|(_, at)| (&at.host, at)));
         let calls = Vec::from_iter(
-            hosts.values().map(|at| self.inspect_host(at, request.clone(), false, LIST_TIMEOUT)),
+            hosts
+                .values()
+                .map(|at| self.inspect_host(at, request.clone(), false, Limit::Total(LIST_TIMEOUT))),
         );
         let listed = hosts.keys().zip(join_all(calls).await).flat_map(|(host, reply)| match reply {
             Ok(reply) => reply.only_copies.unwrap_or_default().found,

@@ -10,7 +10,7 @@ use pgleap_proto::agent::{InspectReply, InspectRequest, NodeFacts, NodeQuery, Pa
 use pgleap_proto::node::Node;
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Api;
 use super::blockers::first_items;
@@ -21,15 +21,24 @@ use crate::explain::{explain_status, no_response};
 pub(super) const DEPENDENTS: &str = "dependents";
 /// A switchover only reports the result, and may be an urgent rollback.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(3);
-const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const FINISH_LIMIT: Limit = Limit::Unreachable(Duration::from_secs(15));
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// How long to wait for an agent.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Limit {
+    /// For the whole call.
+    Total(Duration),
+    /// Only for a connection. A busy host may take any time to reply, as long as it keeps that alive.
+    Unreachable(Duration),
+}
 
 type Inspected = Result<Neighbors, String>;
 
 impl Api {
     /// The standbys and foreign servers that a switchover leaves pointing to its source.
     pub(super) async fn unmoved(&self, topology: &TrafficTopology, to: Side) -> Vec<String> {
-        let all = self.inspect_cluster(topology, to.other(), SWITCHOVER_TIMEOUT).await;
+        let all = self.inspect_cluster(topology, to.other(), Limit::Total(SWITCHOVER_TIMEOUT)).await;
         let nodes = reports(&all);
         let servers: Vec<_> = nodes
             .iter()
@@ -61,8 +70,8 @@ impl Api {
         };
         let (kept, retired) = (topology.leader(operation.traffic.writer), operation.traffic.writer.other());
         let (all, moved) = tokio::join!(
-            self.inspect_cluster(&topology, retired, FINISH_TIMEOUT),
-            self.inspect_neighbors(kept, true, FINISH_TIMEOUT)
+            self.inspect_cluster(&topology, retired, FINISH_LIMIT),
+            self.inspect_neighbors(kept, true, FINISH_LIMIT)
         );
         let (nodes, known) = (reports(&all), moved.clone().unwrap_or_default());
         let mut found = lines(&[
@@ -81,7 +90,7 @@ impl Api {
             found.extend(error.map(|error| format!("node {} could not be inspected: {error}", at.what.name)));
         }
         if found.is_empty() {
-            return Ok(());
+            return Box::pin(self.check_members(operation)).await;
         }
         let message = format!("cannot finish: something may still depend on the {retired} cluster");
         Err(Diagnostic::new(Code::DependentsRemain, message)
@@ -122,7 +131,7 @@ impl Api {
             if operation.abandoned.contains(&at.host) {
                 continue;
             }
-            let reply = self.inspect_host(&at, request, true, FINISH_TIMEOUT).await;
+            let reply = self.inspect_host(&at, request, true, FINISH_LIMIT).await;
             members
                 .extend(reply.iter().flat_map(|reply| &reply.nodes).filter_map(|node| node.patroni.clone()));
             let refused = match reply {
@@ -139,7 +148,7 @@ impl Api {
                 let message = format!("cannot take over the ports on host {}: {reason}", at.host);
                 return Err(Diagnostic::new(Code::PatroniCommandMissing, message)
                     .with_detail(UNCHANGED)
-                    .with_hint("Start what is down, or abandon the host. Each agent must control both Patroni services; see docs/clients.md."));
+                    .with_hint("Start what is down, and run the command again. Each agent must control both Patroni services; see docs/clients.md. Abandon only a host that is lost for good."));
             }
         }
         Ok(members)
@@ -149,7 +158,7 @@ impl Api {
         &self,
         topology: &'t TrafficTopology,
         side: Side,
-        limit: Duration,
+        limit: Limit,
     ) -> Vec<(&'t OnHost<Node>, Inspected)> {
         let inspect = |(_, at): &'t (Side, OnHost<Node>)| async move {
             (at, self.inspect_neighbors(at, at.what.name == topology.leader(side).what.name, limit).await)
@@ -157,12 +166,7 @@ impl Api {
         join_all(topology.nodes.iter().filter(|(of, _)| *of == side).map(inspect)).await
     }
 
-    pub(super) async fn inspect_neighbors(
-        &self,
-        at: &OnHost<Node>,
-        wait: bool,
-        limit: Duration,
-    ) -> Inspected {
+    pub(super) async fn inspect_neighbors(&self, at: &OnHost<Node>, wait: bool, limit: Limit) -> Inspected {
         let request = InspectRequest { neighbors_of: Some(at.what.clone()), ..InspectRequest::default() };
         match self.inspect_host(at, request, wait, limit).await?.neighbors {
             Some(found) if !found.error.is_empty() => Err(found.error),
@@ -176,25 +180,36 @@ impl Api {
         at: &OnHost<Node>,
         request: InspectRequest,
         wait: bool,
-        limit: Duration,
+        limit: Limit,
     ) -> Result<InspectReply, String> {
+        let (Limit::Total(patience) | Limit::Unreachable(patience)) = limit;
         let call = || async {
+            let connected = timeout(patience, self.agents.client(&at.host, &at.agent)).await;
             let mut client =
-                self.agents.client(&at.host, &at.agent).await.map_err(|error| error.to_string())?;
-            client.inspect(request.clone()).await.map_err(|status| {
+                connected.map_err(|_| no_response(patience))?.map_err(|error| error.to_string())?;
+            client.inspect(request.clone()).await.map(tonic::Response::into_inner).map_err(|status| {
                 self.agents.forget(&at.host, &at.agent);
                 explain_status(&status)
             })
         };
-        let calls = async {
+        let calls = Box::pin(async {
+            let mut failing_since = None;
             loop {
-                match call().await {
-                    Err(_) if wait && self.agents.mismatch(&at.host).is_none() => sleep(RETRY_DELAY).await,
-                    reply => return reply,
+                let reply = call().await;
+                let may_return = wait && self.agents.mismatch(&at.host).is_none();
+                if reply.is_ok()
+                    || !may_return
+                    || failing_since.get_or_insert_with(Instant::now).elapsed() >= patience
+                {
+                    return reply;
                 }
+                sleep(RETRY_DELAY).await;
             }
-        };
-        Ok(timeout(limit, Box::pin(calls)).await.map_err(|_| no_response(limit))??.into_inner())
+        });
+        match limit {
+            Limit::Total(limit) => timeout(limit, calls).await.map_err(|_| no_response(limit))?,
+            Limit::Unreachable(_) => calls.await,
+        }
     }
 }
 

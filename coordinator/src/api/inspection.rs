@@ -10,7 +10,7 @@ use pgleap_core::observations::before_switchover;
 use pgleap_core::plan::{Side, TrafficTopology};
 use pgleap_core::state::Operation;
 use pgleap_proto::agent::{InspectRequest, NodeQuery, OnlyCopy, ServerFacts};
-use pgleap_proto::fleet::{Blocker, FollowerProblem, Reminder};
+use pgleap_proto::fleet::{BackupStatus, Blocker, FollowerProblem, Reminder};
 use pgleap_proto::traffic::Neighbors;
 use pgleap_proto::{Code, Diagnostic};
 use tokio::sync::watch;
@@ -42,6 +42,8 @@ pub(super) struct Inspection {
     pub only_copies: Vec<OnlyCopy>,
     /// Likewise.
     pub client_path: Vec<FollowerProblem>,
+    /// Likewise.
+    pub backup: Option<BackupStatus>,
     /// When it completed.
     pub at: Instant,
 }
@@ -97,17 +99,18 @@ impl Api {
         cache.insert(key, CacheEntry { started: Instant::now(), result: result.clone() });
         let (api, operation, topology) = (self.clone(), operation.clone(), topology.clone());
         tokio::spawn(async move {
-            let (inspection, left_behind, saved, poolers, services) = tokio::join!(
+            let (inspection, left_behind, saved, poolers, services, backup) = tokio::join!(
                 api.inspect_primaries(&operation, &topology, None),
                 Box::pin(api.left_behind(&operation)),
                 Box::pin(api.saved(&operation, false)),
                 Box::pin(api.client_path(&operation, &topology)),
-                Box::pin(api.try_services(&operation))
+                Box::pin(api.try_services(&operation)),
+                Box::pin(api.last_backup(&operation))
             );
             let primary = Vec::from_iter(inspection.blockers.as_ref().err().and_then(refused_by_primary));
             let client_path = [primary, poolers, services].concat();
             let mut inspection =
-                Inspection { only_copies: [left_behind, saved].concat(), client_path, ..inspection };
+                Inspection { only_copies: [left_behind, saved].concat(), client_path, backup, ..inspection };
             sender.send_modify(|cached| {
                 inspection.reminders = inspection.reminders.take().or_else(|| cached.take()?.reminders);
                 *cached = Some(inspection);
@@ -178,6 +181,7 @@ impl Api {
                 neighbors: source.neighbors,
                 only_copies: Vec::new(),
                 client_path: Vec::new(),
+                backup: None,
                 at: Instant::now(),
             })
         };
@@ -187,6 +191,7 @@ impl Api {
             neighbors: None,
             only_copies: Vec::new(),
             client_path: Vec::new(),
+            backup: None,
             at: Instant::now(),
         })
     }

@@ -1,6 +1,7 @@
 //! The fleet service. It authorizes and validates requests, proposes commands and streams replies. The modules
 //! `check`, `plan` and `state` of `pgleap_core` make the decisions.
 
+mod acceptance;
 mod application;
 mod audit;
 mod blockers;
@@ -102,6 +103,7 @@ pub struct Api {
     lag: Arc<Recent<Vec<LagStatus>>>,
     held: Arc<Recent<Vec<HeldClients>>>,
     inspections: Arc<Inspections>,
+    tested: Arc<Recent<acceptance::Tested>>,
     reviews: Arc<application::Reviews>,
     /// The blockers that the latest schema comparison has found.
     schemas: Arc<Recent<Vec<Blocker>>>,
@@ -122,7 +124,20 @@ impl Api {
         let inspections = Arc::default();
         let held = Arc::new(Recent::new(poolers::CACHE_TTL));
         let schemas = Arc::new(Recent::new(comparisons::SCHEMA_TTL));
-        Api { raft, audit, agents, live, lag, held, inspections, reviews: Arc::default(), schemas, stop }
+        let tested = Arc::new(Recent::new(acceptance::CACHE_TTL));
+        Api {
+            raft,
+            audit,
+            agents,
+            live,
+            lag,
+            held,
+            inspections,
+            tested,
+            reviews: Arc::default(),
+            schemas,
+            stop,
+        }
     }
 }
 

@@ -53,6 +53,7 @@ struct Readiness {
     reminders: Vec<Reminder>,
     only_copies: Vec<OnlyCopy>,
     client_path: Vec<pgleap_proto::fleet::FollowerProblem>,
+    backup: Option<pgleap_proto::fleet::BackupStatus>,
     schema_age: Option<Duration>,
     inspection_age: Option<Duration>,
 }
@@ -114,11 +115,13 @@ impl Api {
                 reminders,
                 only_copies,
                 client_path,
+                backup,
                 schema_age,
                 inspection_age,
             } = readiness;
             let mut status = OperationStatus {
                 apply_rates,
+                backup,
                 blockers,
                 deferred_checks,
                 reminders,
@@ -171,12 +174,12 @@ impl Api {
             status
         });
         let mut operations: Vec<OperationStatus> = operations.collect();
-        join_all(
-            operations
-                .iter_mut()
-                .zip(&selected)
-                .map(|(status, operation)| self.add_held_clients(status, operation)),
-        )
+        join_all(operations.iter_mut().zip(&selected).map(|(status, operation)| async move {
+            self.add_held_clients(status, operation).await;
+            if extent == Extent::Whole {
+                self.add_acceptance(status, operation).await;
+            }
+        }))
         .await;
         let members = self.raft.members().await.map_err(refused)?;
         Ok(StatusReply {
@@ -208,6 +211,7 @@ impl Api {
                 .map(|one| one.at.elapsed()),
             only_copies: inspection.iter().flat_map(|inspection| inspection.only_copies.clone()).collect(),
             client_path: inspection.iter().flat_map(|inspection| inspection.client_path.clone()).collect(),
+            backup: inspection.as_ref().and_then(|inspection| inspection.backup.clone()),
             reminders: inspection.and_then(|inspection| inspection.reminders).unwrap_or_default(),
         }
     }

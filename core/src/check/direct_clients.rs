@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 
-use pgleap_proto::agent::{PoolerFacts, ServerFacts, SessionFacts};
+use pgleap_proto::agent::{InspectReply, ProxyFacts, ServerFacts, SessionFacts};
 
 /// The value of `--accept` for such clients.
 pub const DIRECT_CLIENTS: &str = "direct-clients";
@@ -72,13 +73,27 @@ impl fmt::Display for Group {
     }
 }
 
-/// Counts the client sessions that belong to no pooler or logical consumer, by group. None: a pooler cannot list
-/// its sessions, because it is a hook or is unreachable.
-pub fn direct_clients(
+/// Whether the agent on the session's host moves it: as HAProxy's, or as that of an exporter.
+fn is_followed(session: &SessionFacts, proxy: &ProxyFacts) -> bool {
+    let Some(address) = session.client_addr.split('/').next().and_then(|text| text.parse::<IpAddr>().ok())
+    else {
+        return proxy.monitor_roles.contains(&session.user);
+    };
+    let own = SocketAddr::new(address.to_canonical(), session.client_port.try_into().unwrap_or(0));
+    proxy.addresses.contains(&own.ip().to_string())
+        && (proxy.monitor_roles.contains(&session.user)
+            || proxy.follows
+                && (session.age_ms < MIN_SESSION_AGE_MS || proxy.connections.contains(&own.to_string())))
+}
+
+/// Counts the client sessions that belong to no pooler, hook, HAProxy or logical consumer, by group. None: a pooler cannot
+/// list its sessions, or is unreachable.
+pub fn direct_clients<'r>(
     server: &ServerFacts,
-    poolers: &[PoolerFacts],
+    replies: impl Iterator<Item = &'r InspectReply> + Clone,
     declared: usize,
 ) -> Option<BTreeMap<Group, usize>> {
+    let poolers = Vec::from_iter(replies.clone().flat_map(|reply| &reply.poolers));
     if poolers.len() < declared || poolers.iter().any(|pooler| !pooler.unknown.is_empty()) {
         return None;
     }
@@ -96,6 +111,11 @@ pub fn direct_clients(
         let origin = (session.user.as_str(), session.client_addr.as_str());
         !pooled.contains(&session.pid)
             && !of_consumers.contains(&session.pid)
+            && !poolers.iter().any(|pooler| pooler.roles.contains(&session.user))
+            && !replies
+                .clone()
+                .filter_map(|reply| reply.proxy.as_ref())
+                .any(|proxy| is_followed(session, proxy))
             && (session.age_ms >= MIN_SESSION_AGE_MS || !origins.contains(&origin))
     };
     let mut groups = BTreeMap::new();
@@ -107,7 +127,50 @@ pub fn direct_clients(
 
 #[cfg(test)]
 mod tests {
+    use pgleap_proto::agent::PoolerFacts;
+
     use super::*;
+
+    fn direct_clients(
+        server: &ServerFacts,
+        poolers: &[PoolerFacts],
+        declared: usize,
+    ) -> Option<BTreeMap<Group, usize>> {
+        super::direct_clients(
+            server,
+            [InspectReply { poolers: poolers.to_vec(), ..Default::default() }].iter(),
+            declared,
+        )
+    }
+
+    #[test]
+    fn only_haproxys_own_connections_and_a_hooks_own_roles_follow() {
+        let sessions = [
+            ("etl", "10.0.0.1/32", 7),
+            ("cron", "10.0.0.1/32", 8),
+            ("far", "10.0.0.2/32", 7),
+            ("watch", "", 0),
+            ("app", "10.0.0.2/32", 9),
+        ];
+        let sessions = sessions.map(|(user, from, client_port)| SessionFacts {
+            user: user.into(),
+            client_addr: from.into(),
+            client_port,
+            age_ms: 60_000,
+            ..SessionFacts::default()
+        });
+        let proxy = ProxyFacts {
+            addresses: vec!["10.0.0.1".into()],
+            follows: true,
+            connections: vec!["10.0.0.1:7".into()],
+            monitor_roles: vec!["watch".into()],
+        };
+        let hook = PoolerFacts { roles: vec!["app".into()], ..PoolerFacts::default() };
+        let reply = InspectReply { proxy: Some(proxy), poolers: vec![hook], ..InspectReply::default() };
+        let server = ServerFacts { sessions: sessions.into(), ..ServerFacts::default() };
+        let found = super::direct_clients(&server, [reply].iter(), 1).unwrap();
+        assert_eq!(Vec::from_iter(found.keys().map(|group| group.user.as_str())), ["cron", "far"]);
+    }
 
     #[test]
     fn value_names_a_role_or_one_of_its_applications() {
@@ -166,8 +229,8 @@ mod tests {
                 ("user \"bill\" from 10.0.0.9, in database \"\"".to_owned(), 2)
             ]
         );
-        let hook = PoolerFacts { unknown: "a hook".into(), ..pooler.clone() };
-        assert_eq!(direct_clients(&server, &[hook], 1), None);
+        let silent = PoolerFacts { unknown: "PgCat".into(), ..pooler.clone() };
+        assert_eq!(direct_clients(&server, &[silent], 1), None);
         assert_eq!(direct_clients(&server, &[], 1), None, "an unreachable pooler");
         assert_eq!(direct_clients(&server, &[], 0).map(|found| found.values().sum::<usize>()), Some(5));
     }

@@ -98,6 +98,7 @@ pub struct Problem {
     items: Vec<FindingItem>,
     database: String,
     settings: HashMap<String, String>,
+    stops_later: bool,
 }
 
 impl Problem {
@@ -144,12 +145,18 @@ impl Problem {
             items: Vec::new(),
             database: String::new(),
             settings: HashMap::new(),
+            stops_later: false,
         }
     }
 
     /// Sets the code, in a check that has several.
     pub fn with_code(self, code: Code) -> Problem {
         Problem { code: Some(code), ..self }
+    }
+
+    /// Marks a warning at which a later phase stops.
+    pub fn stopping_later(self) -> Problem {
+        Problem { stops_later: true, ..self }
     }
 
     /// Names a setting of the old cluster that fixes it after a restart. A number is the minimum.
@@ -259,7 +266,8 @@ fn evaluate<'t>(
 }
 
 pub(super) fn finding(check: &str, why: &str, problem: Problem) -> Finding {
-    let Problem { severity, subject, message, hint, code, items, database, settings, .. } = problem;
+    let Problem { severity, subject, message, hint, code, items, database, settings, stops_later, .. } =
+        problem;
     Finding {
         check: check.to_owned(),
         severity: severity.into(),
@@ -270,6 +278,7 @@ pub(super) fn finding(check: &str, why: &str, problem: Problem) -> Finding {
         items,
         database,
         settings,
+        stops_later,
         code: code.map(String::from).unwrap_or_default(),
     }
 }

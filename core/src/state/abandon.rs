@@ -26,7 +26,7 @@ impl Operation {
     }
 
     /// Whether a started step is not undone, because its host is abandoned.
-    pub(super) fn is_abandoned(&self, step: &PlannedStep) -> bool {
+    pub fn is_abandoned(&self, step: &PlannedStep) -> bool {
         // A node can be lost while another one on its host runs.
         let is_lost_node = || {
             !self.abandoned.is_empty()

@@ -67,7 +67,7 @@ async fn save_snapshot(state_dir: &Path, operation: &str, node: &Node, state: St
     remove(state_dir, operation, state, node)?;
     let sql = concat!(
         "SELECT datname::text FROM pg_database \
-         WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND NOT ",
+         WHERE datallowconn AND datconnlimit <> -2 AND NOT ",
         pgleap_postgres::is_providers_database!()
     );
     let rows = sql::connect_any(node)

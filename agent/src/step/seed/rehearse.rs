@@ -107,9 +107,15 @@ pub async fn rehearse(cx: &Context, params: &Rehearse, rehearsed: &str) -> Resul
         return Ok(RehearsedOutput { fingerprint: String::new(), trial: trial.map(Box::new) });
     }
     let node = required(&params.node, "node")?;
+    let local = cx.config.installation.preview.as_ref().map(|own| Conninfo {
+        host: own.socket_dir.clone(),
+        port: own.port,
+        user: own.superuser.clone(),
+        ..Conninfo::default()
+    });
     let upstream = match &params.primary {
         Some(primary) if archive::is_admitted(cx, node, primary, &params.databases).await => primary,
-        _ => required(&params.upstream, "upstream")?,
+        _ => local.as_ref().map_or_else(|| required(&params.upstream, "upstream"), Ok)?,
     };
     let mut old = inspect_old_server(node, upstream, &params.databases).await?;
     old.libraries.get_or_insert_with(|| params.libraries.clone());

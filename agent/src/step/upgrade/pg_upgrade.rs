@@ -241,6 +241,8 @@ impl UpgradeStep {
         let settings = [
             ("listen_addresses", ""),
             ("unix_socket_directories", &*alone.socket_dir),
+            ("logging_collector", "off"),
+            ("log_destination", "stderr"),
             ("autovacuum", "off"),
             ("archive_mode", "off"),
             ("max_logical_replication_workers", "0"),

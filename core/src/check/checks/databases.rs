@@ -62,10 +62,10 @@ fn run(view: &View<'_>) -> Verdict {
                 "Rename the database.",
             ));
         } else if db.is_template && db.tables > 0 {
-            problems.push(Problem::warning(
+            problems.push(Problem::note(
                 subject,
                 format!("the database is a template with {}, so it is replicated too", count(db.tables, "table", "tables")),
-                "No action is required if this is intended. CREATE DATABASE with this template fails while it is being replicated.",
+                "CREATE DATABASE with this template fails until the operation ends. Use TEMPLATE template0, or run \"pgleap database suspend\" first.",
             ));
         }
     }
@@ -96,7 +96,7 @@ fn was_not_found(db: &DatabaseFacts) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::{database, healthy};
-    use pgleap_proto::fleet::finding::Severity::{Error, Warning};
+    use pgleap_proto::fleet::finding::Severity::{Error, Note};
 
     #[test]
     fn unusual_names_are_accepted_except_line_breaks() {
@@ -137,7 +137,7 @@ mod tests {
     fn templates_with_tables_and_missing_ones() {
         let mut case = healthy();
         case.database("template1").tables = 3;
-        case.expect("databases", Warning, "template with 3 tables");
+        case.expect("databases", Note, "template with 3 tables");
 
         let mut case = healthy();
         case.server(0).databases.retain(|db| db.name != "template1");

@@ -16,8 +16,9 @@ pub(super) const CHECK: Check = Check {
 fn run(view: &View<'_>) -> Verdict {
     let (leader, server) = (view.leader()?, view.leader_server()?);
     let poolers = &view.cluster.poolers;
-    let facts: Vec<_> = view.facts.replies.values().flat_map(|reply| reply.poolers.iter().cloned()).collect();
-    let Some(found) = direct_clients(server, &facts, poolers.len()) else { return Some(Vec::new()) };
+    let Some(found) = direct_clients(server, view.facts.replies.values(), poolers.len()) else {
+        return Some(Vec::new());
+    };
     let subject = format!("node {} on {}", leader.spec.name, leader.spec.host);
     let groups: Vec<String> = found.iter().map(|(group, count)| format!("{count} of {group}")).collect();
     let hint = "Add a [[cluster.pooler]] for what they connect through (PgBouncer, PgCat, PgDog or your own hook), or redirect them yourself. In that case, the switchover requires --accept direct-clients, or direct-clients:ROLE for each of their roles if a pooler is declared.";
@@ -58,6 +59,7 @@ mod tests {
             application: "invoices".into(),
             database: "shop".into(),
             age_ms: 60_000,
+            client_port: 0,
         };
         let mut case = healthy();
         case.expect_none("direct-clients");

@@ -92,6 +92,7 @@ fn unreached(subject: String, pooler: &PoolerFacts, method: Method) -> Option<Pr
 /// Only a warning, because the poolers can be set up while the data is copied.
 fn problem(subject: String, refused: &str) -> Problem {
     Problem::warning(subject, refused.to_owned(), "Fix this before phase \"route\", which would fail.")
+        .stopping_later()
 }
 
 #[cfg(test)]

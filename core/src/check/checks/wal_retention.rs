@@ -13,6 +13,9 @@ pub(super) const CHECK: Check = Check {
     run,
 };
 
+/// Installers set such a limit. The check "forecast" warns if the measured WAL would reach it.
+const GENEROUS_LIMIT_MB: i64 = 4096;
+
 fn run(view: &View<'_>) -> Verdict {
     let upstream = view.upstream()?;
     let leader = view.leader()?;
@@ -43,7 +46,8 @@ fn run(view: &View<'_>) -> Verdict {
             };
             let message =
                 format!("max_slot_wal_keep_size = {limit} MB invalidates slots that fall further behind");
-            problems.push(Problem::warning(subject.clone(), message, hint));
+            let problem = if limit < GENEROUS_LIMIT_MB { Problem::warning } else { Problem::note };
+            problems.push(problem(subject.clone(), message, hint));
         } else if release.is_never() && node.spec == leader.spec {
             problems.push(Problem::warning(
                 subject.clone(),
@@ -88,13 +92,15 @@ fn new_idle_timeouts(view: &View<'_>) -> Vec<Problem> {
 mod tests {
     use crate::check::testing::healthy;
     use crate::fleet::FreeSpace;
-    use pgleap_proto::fleet::finding::Severity::Warning;
+    use pgleap_proto::fleet::finding::Severity::{Note, Warning};
 
     #[test]
     fn limits_are_warned_of() {
         let mut case = healthy();
         case.set(0, "max_slot_wal_keep_size", "10240");
-        case.expect("wal-retention", Warning, "max_slot_wal_keep_size = 10240 MB");
+        case.expect("wal-retention", Note, "max_slot_wal_keep_size = 10240 MB");
+        case.set(0, "max_slot_wal_keep_size", "4095");
+        case.expect("wal-retention", Warning, "max_slot_wal_keep_size = 4095 MB");
         case.expect("wal-retention", Warning, "or to -1 until then: pgleap drops its slots when only 5%");
         // Without the guard, the hint must not advise removing the limit.
         case.cluster.guard.release_free = FreeSpace::Percent(0);
