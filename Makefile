@@ -143,11 +143,13 @@ playground-stop: PLAYGROUND := $(or $(CARGO_TARGET_DIR),target)/debug/playground
 playground-stop:
 	@if [ -x $(PLAYGROUND) ]; then $(PLAYGROUND) --stop; else echo 'No playground is running.'; fi
 
-# The simulation of RDS. The linters' environment lacks moto and botocore, so their types are not checked.
+# The simulation of RDS, and a script for Patroni's Python. The linters' environment lacks moto, botocore and Patroni, so their types are not checked.
 lint-python: CODE := tests/src/managed/rds
+lint-python: SCRIPT := host/src/patroni/remove_keys.py
 lint-python: setup-quick
 	bin=$$(tests/setup/python.sh linters) && \
-		$$bin/ruff format --no-cache --check --line-length 120 $(CODE) && $$bin/ruff check --no-cache $(CODE) && \
+		$$bin/ruff format --no-cache --check --line-length 120 $(CODE) $(SCRIPT) && $$bin/ruff check --no-cache $(CODE) $(SCRIPT) && \
+		$$bin/mypy --cache-dir target/mypy --strict --ignore-missing-imports $(SCRIPT) && \
 		MYPYPATH=$(dir $(CODE)) $$bin/mypy --cache-dir target/mypy --strict --ignore-missing-imports -p $(notdir $(CODE))
 
 lint: lint-python

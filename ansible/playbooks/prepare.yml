@@ -1,5 +1,6 @@
 ---
 # Upgrades one Patroni cluster until it is ready for switchover. It can be repeated at any time.
+# With --check, it only collects the findings and writes a plan.
 - name: Discover the cluster, and configure the new one
   hosts: "{{ prepare_members | default('all') }}"
   become: true
@@ -23,3 +24,4 @@
       ansible.builtin.include_role:
         name: pgleap.pgleap.prepare
         tasks_from: run.yml
+      when: not ansible_check_mode

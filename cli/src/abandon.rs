@@ -11,6 +11,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Abandon {
     /// Cluster or operation that is being cancelled or finished, or whose switchover is waiting for the host
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Name of the permanently lost host, as in the fleet file. HOST/NODE abandons only one of its nodes, during a cancel or finish
     host: String,

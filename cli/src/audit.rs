@@ -14,7 +14,7 @@ pub struct Audit {
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Timestamp>,
     /// Show only requests for this cluster or operation
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = super::values::name)]
     cluster: Option<String>,
 }
 

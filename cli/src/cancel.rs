@@ -12,6 +12,7 @@ use super::{Connection, Outcome, watch};
 #[derive(Debug, Args)]
 pub struct Cancel {
     /// Cluster, operation or rollout. For a rollout, only operations that have not started are cancelled
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Do not ask for confirmation
     #[arg(long, short)]

@@ -34,7 +34,10 @@ pub struct Check {
 }
 
 impl Check {
-    pub(super) async fn run(self, connection: &Connection, out: &mut Out) -> Outcome {
+    pub(super) async fn run(mut self, connection: &Connection, out: &mut Out) -> Outcome {
+        if !super::import_postgres::is_connection_string(&self.cluster) {
+            self.cluster.make_ascii_lowercase();
+        }
         let request = CheckRequest { cluster: self.cluster.clone(), quick: self.quick };
         let mut stream = match (super::import_postgres::is_connection_string(&self.cluster), self.to) {
             (false, None) => connection.open().await?.check(request).await?.into_inner().boxed(),
@@ -128,14 +131,14 @@ impl Check {
 
 /// The settings of all findings, so that one restart is enough.
 #[derive(Debug, Default)]
-struct Restart {
+pub(super) struct Restart {
     settings: BTreeMap<String, String>,
     /// Notes alone are not worth a restart.
-    is_needed: bool,
+    pub is_needed: bool,
 }
 
 impl Restart {
-    fn add(&mut self, finding: &Finding) {
+    pub fn add(&mut self, finding: &Finding) {
         for (name, value) in &finding.settings {
             self.is_needed |= finding.severity() >= Severity::Warning;
             if self.settings.get(name).is_none_or(|known| known.parse::<u64>().ok() < value.parse().ok()) {
@@ -144,7 +147,7 @@ impl Restart {
         }
     }
 
-    fn notice(&self) -> String {
+    pub fn notice(&self) -> String {
         let options =
             String::from_iter(self.settings.iter().map(|(name, value)| format!(" -p {name}={value}")));
         format!(

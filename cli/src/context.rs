@@ -101,7 +101,7 @@ fn choose(
     home: &Path,
 ) -> Result<Connection, Diagnostic> {
     let named = |name: &String| {
-        file.contexts.get(name).cloned().ok_or_else(|| {
+        file.contexts.get(name).or(file.contexts.get(&name.to_ascii_lowercase())).cloned().ok_or_else(|| {
             let known: Vec<&str> = file.contexts.keys().map(String::as_str).collect();
             let hint = match (nearest(name, &known), known.is_empty()) {
                 (Some(near), _) => format!("Did you mean \"{near}\"?"),

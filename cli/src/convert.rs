@@ -12,6 +12,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Convert {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Old node to convert [default: the next standby]
     node: Option<String>,

@@ -43,6 +43,7 @@ pub enum Database {
 #[derive(Debug, Args)]
 pub struct Target {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Current name of the database on the cluster that accepts writes
     database: String,

@@ -13,6 +13,7 @@ pub enum Ddl {
     /// Print the statements that are left, or the one with this id
     Show {
         /// Cluster or operation
+        #[arg(value_parser = super::values::name)]
         name: String,
         /// The id from "pgleap status"
         id: Option<String>,
@@ -28,6 +29,7 @@ pub enum Ddl {
     /// Print the maintenance that has run on either cluster
     History {
         /// Cluster or operation
+        #[arg(value_parser = super::values::name)]
         name: String,
     },
 }
@@ -35,6 +37,7 @@ pub enum Ddl {
 #[derive(Debug, Args)]
 pub struct Target {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// The id from "pgleap status"
     id: String,

@@ -12,6 +12,7 @@ use super::{Connection, Failure, Outcome};
 #[derive(Debug, Args)]
 pub struct Diff {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
 }
 

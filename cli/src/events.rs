@@ -19,6 +19,7 @@ pub struct Events {
 #[derive(Debug, Args)]
 pub struct Selection {
     /// Cluster or operation [default: all]
+    #[arg(value_parser = super::values::name)]
     name: Option<String>,
     /// Keep printing events as they occur
     #[arg(long, short)]

@@ -10,6 +10,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Evidence {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
 }
 

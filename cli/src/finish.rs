@@ -13,6 +13,7 @@ use super::{Connection, Outcome, traffic, watch};
 #[derive(Debug, Args)]
 pub struct Finish {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]

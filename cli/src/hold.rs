@@ -10,6 +10,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Hold {
     /// Cluster, operation or rollout. A rollout is held as a whole: no further operations start
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Hold before this phase (seed, convert, upgrade, replicate, route) [default: before the next step]
     #[arg(long, value_name = "PHASE")]
@@ -40,6 +41,7 @@ impl Hold {
 pub struct Proceed {
     /// Cluster, operation or rollout. A rollout that is not held continues despite failed operations, or
     /// skips the remaining soak time of its wave
+    #[arg(value_parser = super::values::name)]
     name: String,
 }
 

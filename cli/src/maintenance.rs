@@ -18,6 +18,7 @@ const MAX_FAILURES: u32 = 60;
 #[derive(Debug, Args)]
 pub struct Run {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// The database in which the SQL runs
     #[arg(long, value_name = "NAME")]

@@ -17,6 +17,7 @@ const MAX_COMMAND_LINES: usize = 200;
 #[derive(Debug, Args)]
 pub struct Plan {
     /// Cluster name in the fleet file
+    #[arg(value_parser = super::values::name)]
     cluster: String,
     /// Print only the phases and the steps that cannot be undone. With --json, omit the commands
     #[arg(long, short)]

@@ -21,6 +21,7 @@ use super::{Connection, Failure, Outcome, format, rehearse_command, statements, 
 #[derive(Debug, Args)]
 pub struct Rehearse {
     /// Cluster name in the fleet file
+    #[arg(value_parser = super::values::name)]
     cluster: String,
     /// Start even if `check` reports warnings
     #[arg(long)]

@@ -9,6 +9,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Report {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Print one self-contained HTML file with charts, instead of Markdown
     #[arg(long)]

@@ -11,6 +11,7 @@ use super::{Connection, Outcome, validate};
 #[derive(Debug, Args)]
 pub struct Resync {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Comma-separated tables: schema.table or table, with * as a wildcard. A table includes its partitions
     #[arg(long, value_name = "TABLE", value_delimiter = ',', required = true)]

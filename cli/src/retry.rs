@@ -12,6 +12,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Retry {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// First copy rows that were inserted locally on the subscriber to the publisher
     #[arg(long, visible_alias = "copy-rows")]

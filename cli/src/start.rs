@@ -12,7 +12,7 @@ use super::{Connection, Outcome};
 pub struct Start {
     /// Cluster name in the fleet file. Several names start a rollout, in the waves that the fleet file
     /// defines
-    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "CLUSTER")]
+    #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "CLUSTER", value_parser = super::values::name)]
     clusters: Vec<String>,
     /// Start a rollout of all clusters that have no active or finished operation
     #[arg(long)]

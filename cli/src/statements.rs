@@ -17,6 +17,7 @@ const MAX_UNEVALUATED: usize = 3;
 #[derive(Debug, Args)]
 pub struct Statements {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     #[command(flatten)]
     options: Options,

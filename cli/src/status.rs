@@ -19,6 +19,7 @@ use pgleap_core::codes::with_code;
 #[derive(Debug, Args)]
 pub struct Status {
     /// Cluster, operation or rollout [default: all]
+    #[arg(value_parser = super::values::name)]
     name: Option<String>,
     /// Show all steps, not only those in progress
     #[arg(long, short)]
@@ -185,6 +186,14 @@ fn render_operation(out: &Out, operation: &OperationStatus, all_steps: bool, lin
     }
     if let Some(traffic) = &operation.traffic {
         traffic::render(out, traffic, lines);
+    }
+    if let Some(backup) = &operation.backup {
+        let text = match (backup.age_seconds, backup.error.as_str()) {
+            (Some(age), _) => format!("the last one of {} ended {} ago", backup.node, format::seconds(age)),
+            (None, "") => out.paint(Tone::Warn, &format!("none in the repository of {}", backup.node)),
+            (None, error) => out.paint(Tone::Warn, error),
+        };
+        lines.push(format!("  {} {text}", label(out, "backup")));
     }
     render_application(out, operation, lines);
     for one in operation.databases.iter().filter(|one| !one.is(DatabaseState::Replicated)) {

@@ -11,6 +11,7 @@ use super::{Connection, Outcome, values};
 #[derive(Debug, Args)]
 pub struct SwitchReads {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Percentage of reads to send to the new cluster, from 0 to 100
     #[arg(value_name = "PERCENT", value_parser = values::percent, required_unless_present = "percent")]

@@ -27,6 +27,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Args)]
 pub struct Switchover {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Move writes despite these findings (comma-separated); the error message names the value that you need
     ///

@@ -10,6 +10,7 @@ use super::{Connection, Outcome};
 #[derive(Debug, Args)]
 pub struct Throttle {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Bytes a second, such as 50MB, or "off"
     #[arg(value_parser = rate)]

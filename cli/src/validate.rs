@@ -22,6 +22,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub struct Validate {
     /// Cluster or operation
+    #[arg(value_parser = super::values::name)]
     name: String,
     /// Compare only these comma-separated tables: schema.table or table, with * as a wildcard
     #[arg(long, value_name = "TABLE", value_delimiter = ',')]

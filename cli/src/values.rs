@@ -71,6 +71,11 @@ pub(super) fn new_major() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(i64::from(PgVersion::OLDEST_TARGET.0)..=40)
 }
 
+/// The name of a cluster or operation. These are in lower case, whereas Patroni's scope may not be.
+pub(super) fn name(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.to_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

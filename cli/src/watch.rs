@@ -24,6 +24,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub struct Watch {
     /// Cluster, operation or rollout [default: all]
+    #[arg(value_parser = super::values::name)]
     name: Option<String>,
     /// Exit when nothing more happens automatically: the operation is ready for switchover or rollback,
     /// cancelled, held, stopped (exit code 5), or needs attention because of a replication problem or an

@@ -7,15 +7,19 @@ use nix::unistd::{Pid, geteuid};
 use pgleap_host::pooler::Installed;
 use pgleap_host::service;
 use pgleap_proto::agent::ServiceQuery;
+use pgleap_proto::fleet::Finding;
 use pgleap_proto::node::Conninfo;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Result, WithContext};
+use pgleap_system::installation::Serves;
 use pgleap_system::program::Program;
 use serde_json::{Value, json};
 use tokio_postgres::error::SqlState;
 
+use super::findings::{Change, Kind, Topic};
 use super::member::Member;
 use super::service::Process;
+use super::surroundings::{self, Effects};
 use super::{DIRECTORY, Input, haproxy, refusal};
 
 pub(super) struct Pooler {
@@ -101,6 +105,28 @@ impl Pooler {
         Ok(())
     }
 
+    /// Its part of the plan.
+    pub fn changes(&self) -> Vec<Change> {
+        let sessions =
+            if self.has_session_pools { ". Clients in session mode are disconnected once" } else { "" };
+        let effect = format!(
+            "Clients wait for a moment at each switchover or rollback, and for a restart at the finish{sessions}"
+        );
+        let files = self.installed.files.iter().map(|file| file.display());
+        let mut all = Vec::from_iter(files.map(|file| {
+            Kind::Files.change(
+                file,
+                "Its hosts and ports change until the finish, if it has entries for this cluster",
+            )
+        }));
+        all.push(Kind::Clients.change(format!("PgBouncer on port {}", self.port()), effect));
+        let auth_file = self.installed.auth_file();
+        all.extend((!self.local_auth_users.is_empty()).then(|| {
+            Kind::Files.change(auth_file.display(), "Has the replication role's password until the finish")
+        }));
+        all
+    }
+
     pub fn reload(&self) -> Result<()> {
         kill(self.pid, Signal::SIGHUP).with_context(|| "could not reload PgBouncer")
     }
@@ -121,7 +147,8 @@ pub(super) fn poolers(member: &Member) -> Result<Vec<Pooler>> {
         if !modes.is_empty() {
             found.push(Pooler {
                 pid: process.pid,
-                has_session_pools: modes.iter().any(|mode| ["", "session"].contains(&mode.as_str())),
+                has_session_pools: installed.has_session_user()
+                    || modes.iter().any(|mode| ["", "session"].contains(&mode.as_str())),
                 local_auth_users: users
                     .into_iter()
                     .filter(|user| !user.is_empty() && installed.lacks_password(user))
@@ -135,19 +162,22 @@ pub(super) fn poolers(member: &Member) -> Result<Vec<Pooler>> {
 }
 
 /// The clients that a switchover would not move.
-pub(super) fn notes(member: &Member, poolers: &[Pooler]) -> Vec<String> {
-    let mut notes = Vec::new();
-    if poolers.is_empty() {
-        let (user, name) = (&member.service.user, &member.node.name);
-        notes.push(format!("warning: no PgBouncer of user {user} leads to member {name}: its clients cannot reach a primary between a switchover and \"finish\""));
+pub(super) fn findings(member: &Member, poolers: &[Pooler]) -> Vec<Finding> {
+    let mut all = Vec::new();
+    let services = &member.surroundings.haproxy.services;
+    if poolers.is_empty() && !services.iter().any(|one| one.targets.contains(&member.node.port)) {
+        all.push(Topic::Clients.warning(
+            format!("no PgBouncer of user {} and no HAProxy leads to this member: its clients cannot reach a primary between a switchover and \"finish\"", member.service.user),
+            "Put one of them in front of the members, or give the clients the new port at the switchover.",
+        ));
     }
     if Process::named("haproxy").is_empty() {
-        notes.push("warning: if confd or consul-template configures a load balancer on another host, prepare_balancers must name that host".to_owned());
+        all.push(Topic::Clients.warning(
+            "a load balancer on another host follows only through the members' poolers, and only while the old cluster has a leader",
+            "If confd or consul-template configures it, name its host in prepare_balancers. Have its direct services use the new ports from the switchover until \"finish\".",
+        ));
     }
-    notes.extend(haproxy::services().iter().filter(|one| one.targets.contains(&member.node.port)).map(|one| {
-        format!("warning: HAProxy's service {} bypasses PgBouncer: its clients cannot reach a primary between a switchover and \"finish\"", one.name)
-    }));
-    notes
+    all
 }
 
 /// The `[[cluster.service]]` of HAProxy and the poolers. Those that admit no login now get a note instead. These logins
@@ -156,20 +186,23 @@ pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
     let (poolers, (cluster, old)) = (poolers(member)?, input.cluster(member)?);
     // The pooler of a member that has left is meant to lead nowhere.
     let has_own = !cluster.is_borrowed(&old) && cluster.new.later.is_empty();
-    let pooled = haproxy::services()
-        .into_iter()
-        .filter(|one| poolers.iter().any(|pooler| one.targets.contains(&pooler.port())));
-    let own = poolers
-        .iter()
-        .filter(|_| has_own)
-        .map(|pooler| haproxy::Service { port: pooler.port(), ..Default::default() });
+    let members = surroundings::members(&cluster)?;
+    let backends = surroundings::haproxy(member, (&old.host, &members), &poolers, &mut Effects::default());
+    let backends = backends.map(|haproxy| haproxy.backends).unwrap_or_default();
+    let follows = |one: &&haproxy::Service| {
+        poolers.iter().any(|pooler| one.targets.contains(&pooler.port()))
+            || backends
+                .iter()
+                .any(|backend| backend.name == one.name && surroundings::moves(backend, &members))
+    };
+    let balanced = member.surroundings.haproxy.services.iter().filter(follows);
+    let balanced = balanced.map(|one| (one.address.clone(), one.port, one.serves == Serves::Primary));
+    let own = poolers.iter().filter(|_| has_own).map(|pooler| (None, pooler.port(), false));
     let sql =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 3";
     let databases = member.session.query(sql, &[]).await.with_context(|| "could not list the databases")?;
     let (mut found, mut notes) = (String::new(), Vec::new());
-    'services: for haproxy::Service { address, port, writes, .. } in
-        pooled.chain(own).filter(|one| one.port > 0)
-    {
+    'services: for (address, port, writes) in balanced.chain(own).filter(|(_, port, _)| *port > 0) {
         let (host, mut error) = (address.unwrap_or_else(|| member.node.address.clone()), String::new());
         let login = Conninfo {
             host: host.clone(),
@@ -193,10 +226,11 @@ pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
             }
             error = reached.error;
         }
-        notes.push(format!(
-            "note: \"status\" will not try port {port}, where role {} does not reach the cluster: {error}",
+        let message = format!(
+            "\"status\" will not try port {port}, where role {} does not reach the cluster",
             login.user
-        ));
+        );
+        notes.push(Finding { why: error, ..Topic::Clients.note(message, "") });
     }
-    Ok(json!({"fleet": found, "summary": notes}))
+    Ok(json!({"fleet": found, "findings": notes}))
 }

@@ -1,44 +1,41 @@
-//! Writes the files of one member, and returns its unit and the variables of the role `agent`.
+//! Writes the files of one member, and returns its units, the variables of the role `agent`, and its part of the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::ToSocketAddrs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::net::{IpAddr, ToSocketAddrs};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{AccessFlags, eaccess, geteuid};
 use pgleap_common::patroni::Config;
-use pgleap_common::quote::{ident, sh};
-use pgleap_core::check::archives_nothing;
-use pgleap_core::fleet::OldNodeSpec;
+use pgleap_common::quote::ident;
+use pgleap_core::fleet::{ClusterSpec, OldNodeSpec};
 use pgleap_host::patroni::disabled;
-use pgleap_host::patroni::takeover_files::{member_file, replaced};
 use pgleap_postgres::sql::in_recovery;
 use pgleap_proto::node::Node;
 use pgleap_system::config::TakeoverConfig;
 use pgleap_system::durable;
 use pgleap_system::error::{Result, WithContext};
-use pgleap_system::program::Program;
+use pgleap_system::installation::{Backups, Exporters, Installation, Preview};
 use serde_json::{Value, json};
 
 use super::clients::{self, Pooler};
+use super::directories::{self, Access};
+use super::exporters::PORTS_FILE;
+use super::findings::{Kind, Topic};
 use super::fleet_file::is_occupied;
 use super::member::Member;
-use super::patroni_file::{Live, generate};
-use super::pgbackrest::{self, PgBackRest};
 use super::service::{HOLD_UNIT, SYSTEMCTL, hold_unit};
-use super::{DIRECTORY, Input, UNIT, read, refusal, word};
+use super::successor::{LINKS_UNIT, Successor};
+use super::surroundings::{self, Effects};
+use super::{DIRECTORY, Input, UNIT, backups, parent, read, refusal, schedules};
 
 /// On a host without a new node: a link to the name that Patroni's file has once the member has left.
 const RETIRED: &str = "retired";
 
-fn own(name: &str) -> PathBuf {
+fn installed(name: &str) -> PathBuf {
     Path::new(DIRECTORY).join(name)
 }
 
-fn parent(path: &(impl AsRef<Path> + ?Sized)) -> &Path {
-    path.as_ref().parent().unwrap_or(path.as_ref())
-}
-
+/// A refusal becomes a finding, so that one run shows all. The playbook asks for a dry run first.
 pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> Result<Value> {
     let Member { service, node: old, .. } = member;
     check_unused()?;
@@ -47,77 +44,198 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
     // A host without a new node needs only the old one's directories and programs.
     let new = spec.map_or_else(|| old.clone(), |spec| cluster.served_node(spec));
     let scope = cluster.new.patroni.clone().unwrap_or_default().scope;
-    let (yaml, takeover, backup) = match spec {
-        Some(_) => new_patroni(member, input, &new, &scope).await?,
-        None => Default::default(),
+    let mut effects = Effects::default();
+    let successor = match spec {
+        Some(_) => Successor::of(member, input, &new, &mut effects).await?,
+        None => Successor::default(),
     };
-    let config_dirs = [old, &new].map(|node| parent(&node.config_file).to_string_lossy());
-
     let poolers = clients::poolers(member)?;
-    for pooler in poolers.iter().filter(|pooler| !pooler.local_auth_users.is_empty()) {
-        pooler.check_can_add(member).await?;
+    for pooler in &poolers {
+        effects.changes.extend(pooler.changes());
+        if !pooler.local_auth_users.is_empty() {
+            Topic::Clients.attempt(pooler.check_can_add(member).await, &mut effects.findings);
+        }
     }
+
+    let config_dirs = [old, &new].map(|node| parent(&node.config_file).to_string_lossy());
     let mut pairs = vec![(&*old.data_dir, &*new.data_dir), (&config_dirs[0], &config_dirs[1])];
-    pairs.extend(spec.map(|spec| (&*old.data_dir, &*spec.seed_dir)));
+    pairs.extend(spec.filter(|spec| !spec.seed_dir.is_empty()).map(|spec| (&*old.data_dir, &*spec.seed_dir)));
     pairs.extend(member.cluster.tablespaces.iter().map(|from| {
         (
             from.as_str(),
             new.tablespaces.iter().find(|map| map.from == *from).map_or(from, |map| &map.to).as_str(),
         )
     }));
-    let (roots, writable) = directories(member, &pairs, &poolers, &backup)?;
-    let address = (old.address.as_str(), 0)
-        .to_socket_addrs()
-        .ok()
-        .and_then(|mut all| all.find(|one| !one.ip().is_loopback()));
-    let address = address.ok_or_else(|| {
-        refusal(
-            format!("\"{}\" has no address here that other hosts can reach", old.address),
-            "Correct /etc/hosts, or postgresql.connect_address.",
-        )
-    })?;
-    let psql = [
-        &format!("{}/psql", old.bin_dir),
-        "-X",
-        "-h",
-        &old.socket_dir,
-        "-p",
-        &old.port.to_string(),
-        "-U",
-        &old.superuser,
-        "-d",
-        "template1",
-    ];
+    let created = pairs.iter().filter(|(old, new)| old != new);
+    effects.changes.extend(
+        created.map(|(old, new)| Kind::Directories.change(new, format!("Created for a copy of {old}"))),
+    );
+    let Access { roots, mut writable } =
+        directories::access(member, &pairs, &poolers, &successor.backup, &mut effects.findings);
+
+    let members = surroundings::members(&cluster)?;
+    let (exporters, monitor_roles) = surroundings::exporters(member, &mut effects).await?;
+    let exporter_units = Vec::from_iter(exporters.iter().flat_map(|one| [one.unit.clone(), one.twin()]));
+    writable.insert(parent(PORTS_FILE).to_owned());
+    let installation = Installation {
+        major: input.to,
+        haproxy: surroundings::haproxy(member, (&host, &members), &poolers, &mut effects),
+        members,
+        exporters: (!exporters.is_empty()).then(|| Exporters {
+            ports: PORTS_FILE.into(),
+            restart: [SYSTEMCTL, "try-restart"]
+                .map(str::to_owned)
+                .into_iter()
+                .chain(exporter_units.clone())
+                .collect(),
+        }),
+        monitor_roles,
+        archives: member.archive_command().is_some(),
+        backups: Some(&successor.backup.command).filter(|command| !command.is_empty()).map(|command| {
+            Backups {
+                configured: command.split(' ').map(str::to_owned).collect(),
+                new: vec![format!("{DIRECTORY}/pgbackrest")],
+            }
+        }),
+        variables: successor.variables.clone(),
+        preview: input.is_preview().then(|| Preview {
+            socket_dir: old.socket_dir.clone(),
+            port: old.port,
+            superuser: old.superuser.clone(),
+        }),
+    };
+    if spec.is_some() {
+        schedule_backups(member, input, &successor, &mut effects);
+    }
     // Patroni clones a node that replaces a member.
-    let left = disabled(service.file.as_ref());
     let condition = if spec.is_some_and(|spec| spec.replace.is_some()) {
-        left.display().to_string()
+        disabled(service.file.as_ref()).display().to_string()
     } else {
         format!("{}/PG_VERSION", new.data_dir)
     };
-    let result = json!({
-        "unit": service.new_unit(&condition, &backup.environment)?,
+    effects.unit(
+        UNIT,
+        service.new_unit(&condition, &successor.backup.environment)?,
+        "The new cluster's Patroni until the finish",
+    );
+    if let Some(text) = hold_unit().await? {
+        effects.unit(HOLD_UNIT, text, "Suspends vip-manager during the finish");
+    }
+    let grants =
+        BTreeSet::from_iter(input.members.iter().flat_map(|one| one.grants.clone()).chain(granted()));
+    describe_changes(member, &new, &grants, &mut effects);
+
+    let is_primary = !in_recovery(&member.session).await?;
+    if !dry_run || input.is_preview() {
+        write_files(member, input, (&cluster, spec.map(|_| &new)), &successor, &grants)?;
+    }
+    if dry_run {
+        Topic::Backups.attempt(successor.backup.check_version(&new).await, &mut effects.findings);
+        Topic::Host
+            .attempt(member.list_cluster(&service.file, &member.config.scope).await, &mut effects.findings);
+    } else {
+        for counterpart in &successor.backup.counterparts {
+            let stamp = scope.rsplit('-').next().unwrap_or_default();
+            counterpart
+                .create(stamp)
+                .with_context(|| format!("could not create directory \"{}\"", counterpart.directory))?;
+        }
+        grant(member, &poolers, is_primary).await?;
+    }
+    let port = old.port.to_string();
+    Ok(json!({
         "host": host,
-        "address": address.ip(),
+        "address": address(old)?,
         "roots": roots,
         "writable": writable,
         "programs": [&old.bin_dir, &new.bin_dir],
-        "units": [&service.unit, UNIT, HOLD_UNIT],
-        "hold_unit": hold_unit().await?.unwrap_or_default(),
-        "settings": agent_settings(member, &scope, takeover.as_ref())?,
-        "psql": psql,
-        "summary": Vec::from_iter(backup.options.iter().map(|one| format!("note: finish will set {}={} in {}", one.name, one.value, one.file.display()))),
-        "is_primary": !in_recovery(&member.session).await?,
-    });
-    if dry_run {
-        backup.check_version(&new).await?;
-        let list = Program::new(service.patronictl())
-            .args(["-c", &service.file, "list"])
-            .env("LC_ALL", "C.UTF-8")
-            .env("HOME", "/");
-        return list.run().await.map(|_| result);
-    }
+        "units": Vec::from_iter([&service.unit, UNIT, HOLD_UNIT, LINKS_UNIT].into_iter().chain(exporter_units.iter().map(String::as_str))),
+        "settings": agent_settings(member, input, (&scope, successor.takeover.as_ref()), &installation)?,
+        "psql": [&format!("{}/psql", old.bin_dir), "-X", "-h", &old.socket_dir, "-p", &port, "-U", &old.superuser, "-d", "template1"],
+        "is_primary": is_primary,
+        "exporters": exporters,
+        "files": effects.files,
+        "findings": effects.findings,
+        "changes": effects.changes,
+    }))
+}
 
+fn address(node: &Node) -> Result<IpAddr> {
+    let mut all = (node.address.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|one| one.ip());
+    all.find(|one| !one.is_loopback()).ok_or_else(|| {
+        refusal(
+            format!("\"{}\" has no address here that other hosts can reach", node.address),
+            "Correct /etc/hosts, or postgresql.connect_address.",
+        )
+    })
+}
+
+/// Every host gets the schedules of all members, because any may lead the new cluster.
+fn schedule_backups(member: &Member, input: &Input, successor: &Successor, effects: &mut Effects) {
+    if successor.backup.command.is_empty() {
+        effects.findings.extend(member.archive_command().map(|_| {
+            Topic::Backups.note(
+                "nothing backs up the new cluster before \"finish\"",
+                "Schedule your tool for its port and its archive.",
+            )
+        }));
+        return;
+    }
+    let mut all = BTreeSet::from_iter(input.members.iter().flat_map(|one| one.schedules.clone()));
+    all.retain(|one| one.stanza.as_ref().is_none_or(|stanza| *stanza == successor.backup.stanza));
+    all = all.into_iter().map(|one| schedules::Schedule { stanza: None, ..one }).collect();
+    effects.findings.extend(all.is_empty().then(|| {
+        let hint = format!("If another host starts them, have it run {DIRECTORY}/backup on each member too.");
+        Topic::Backups.note("no member has a cron job or timer for pgBackRest's backups", &hint)
+    }));
+    effects.changes.extend(
+        all.iter().map(|one| {
+            Kind::Clients.change(one.describe(), "Also runs for the new cluster, until the finish")
+        }),
+    );
+    for (path, text) in schedules::files(&all, &member.service.user) {
+        effects.changes.push(Kind::Files.change(&path, "Schedules the backups of the new cluster"));
+        effects.files.push((path, text));
+    }
+}
+
+/// What every upgrade changes.
+fn describe_changes(member: &Member, new: &Node, grants: &BTreeSet<String>, effects: &mut Effects) {
+    let rest = new.patroni.as_ref().and_then(|patroni| patroni.rest.rsplit(':').next()).unwrap_or_default();
+    effects.changes.extend([
+        Kind::Clients.change(format!("Other connections to port {}", member.node.port), "Rejected by the old primary from a switchover until the finish or a rollback; a switchover needs consent for those that are connected"),
+        Kind::Directories.change("/etc/pgleap, /var/lib/pgleap, /var/cache/pgleap", "pgleap's configuration, certificates, state and packages"),
+        Kind::Directories.change(DIRECTORY, "The new Patroni's file, and the passwords of the replication role and of the REST API"),
+        Kind::Files.change("Packages pgleap, pgleap-agent and polkit", "Installed; the cleanup removes the first two"),
+        Kind::Files.change("/etc/polkit-1/rules.d/50-pgleap.rules", "Lets the agent start and stop both Patronis, and the units below"),
+        Kind::Files.change(&member.service.file, "The finish adapts its paths to the new cluster, and keeps the original"),
+        Kind::Units.change("pgleap-agent.service, pgleap-postgres.socket", format!("The agent, as user {}", member.service.user)),
+        Kind::Units.change("pgleap-coordinator.service", "On up to three members, as the new system user pgleap"),
+        Kind::Units.change("confd.service, consul-template.service", "Stopped until the cleanup, if they run"),
+        Kind::Ports.change("7430, 7432", "The coordinators and the agents, with mutual TLS"),
+    ]);
+    if new.port != member.node.port {
+        effects.changes.push(
+            Kind::Ports
+                .change(format!("{}, {rest}", new.port), "The new server and its Patroni, until the finish"),
+        );
+    }
+    let role = &member.config.replicator;
+    effects.changes.extend(
+        grants
+            .iter()
+            .map(|granted| Kind::Roles.change(role, format!("Member of {granted} until the cleanup"))),
+    );
+}
+
+/// `new` is absent on a host that gets no new node.
+fn write_files(
+    member: &Member,
+    input: &Input,
+    (cluster, new): (&ClusterSpec, Option<&Node>),
+    successor: &Successor,
+    grants: &BTreeSet<String>,
+) -> Result<()> {
     let escaped = |text: &str| text.replace('\\', r"\\").replace(':', r"\:");
     let login = |kind| {
         format!(
@@ -126,123 +244,53 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
             escaped(&member.login(kind, "password"))
         )
     };
-    let grants =
-        BTreeSet::from_iter(input.members.iter().flat_map(|one| one.grants.clone()).chain(granted()));
+    let superuser =
+        if cluster.old.rehearsal == cluster.old.replication { String::new() } else { login("superuser") };
     let mut files = BTreeMap::from([
-        ("patroni.generated", yaml.clone()),
-        ("patroni.yml", yaml),
         ("rest-password", member.config.rest_password.clone()),
-        (
-            "pgpass",
-            login("replication")
-                + &if cluster.old.rehearsal == cluster.old.replication {
-                    String::new()
-                } else {
-                    login("superuser")
-                },
-        ),
+        ("pgpass", login("replication") + &superuser),
         ("grants.json", json!(grants).to_string()),
     ]);
-    if !backup.command.is_empty() {
-        files.insert(
-            "pgbackrest",
-            format!("#!/bin/sh\nexec env {} {} \"$@\"\n", backup.environment.join(" "), backup.command),
-        );
-        let run = format!("{DIRECTORY}/pgbackrest");
-        files.insert(
-            "backup",
-            format!(
-                "#!/bin/sh\n[ ! -e {0}/PG_VERSION ] || [ -e {0}/standby.signal ] || {{ {run} stanza-create && {run} backup; }}\n",
-                sh(&new.data_dir)
-            ),
-        );
-    }
     // An earlier run may have given this host another part.
-    let context = || format!("could not change directory \"{DIRECTORY}\"");
-    ["patroni.yml", "backup", RETIRED]
+    let context = || format!("could not change directory \"{}\"", input.own("").display());
+    ["patroni.yml", "backup", "expire", RETIRED]
         .iter()
-        .try_for_each(|name| durable::remove(&own(name)))
+        .try_for_each(|name| durable::remove(&input.own(name)))
         .with_context(context)?;
-    if spec.is_none() {
-        files.retain(|name, _| !name.starts_with("patroni."));
-        std::os::unix::fs::symlink(left, own(RETIRED)).with_context(context)?;
+    match new {
+        Some(new) => {
+            files.extend(["patroni.generated", "patroni.yml"].map(|name| (name, successor.yaml.clone())));
+            files.extend(backups::scripts(&successor.backup, new));
+        }
+        None => std::os::unix::fs::symlink(disabled(member.service.file.as_ref()), input.own(RETIRED))
+            .with_context(context)?,
     }
     for (name, text) in files {
-        let mode = PermissionsExt::from_mode(if text.starts_with("#!") { 0o700 } else { 0o600 });
-        durable::write(&own(name), text.as_bytes())
-            .and_then(|()| std::fs::set_permissions(own(name), mode))
-            .with_context(|| format!("could not write file \"{DIRECTORY}/{name}\""))?;
+        let (path, mode) =
+            (input.own(name), PermissionsExt::from_mode(if text.starts_with("#!") { 0o700 } else { 0o600 }));
+        durable::write(&path, text.as_bytes())
+            .and_then(|()| std::fs::set_permissions(&path, mode))
+            .with_context(|| format!("could not write file \"{}\"", path.display()))?;
     }
+    Ok(())
+}
+
+async fn grant(member: &Member, poolers: &[Pooler], is_primary: bool) -> Result<()> {
     change_grants(member, "GRANT", "TO").await?;
     for pooler in poolers.iter().filter(|pooler| !pooler.local_auth_users.is_empty()) {
         // A standby may not have the grants yet.
-        if result["is_primary"] == true {
+        if is_primary {
             pooler.check_auth_query(member).await?;
         }
         pooler.installed.add_password(&member.config.replicator, &member.login("replication", "password"))?;
         pooler.reload()?;
     }
-    Ok(result)
-}
-
-/// The file of the new Patroni, what `finish` changes in that of the old one, and the archive.
-async fn new_patroni(
-    member: &Member,
-    input: &Input,
-    new: &Node,
-    scope: &str,
-) -> Result<(String, Option<TakeoverConfig>, PgBackRest)> {
-    let Member { service, node: old, .. } = member;
-    let mut replace = input.replace.clone();
-    let config_dirs = [old, new].map(|node| parent(&node.config_file).to_string_lossy());
-    let paths = [
-        (&*old.data_dir, &*new.data_dir),
-        (&config_dirs[0], &config_dirs[1]),
-        (member.config.bin_dir.trim_end_matches('/'), &new.bin_dir),
-    ];
-    replace.extend(
-        paths
-            .into_iter()
-            .filter(|(from, _)| !from.is_empty())
-            .map(|(from, to)| (from.to_owned(), to.to_owned())),
-    );
-    let mut file = generate(
-        &Live { file: &member.file, dynamic: &member.dynamic, settings: &member.settings },
-        new,
-        &replace,
-    );
-    let backup = archive(member, input, new, &scope.replacen(&member.config.scope, "postgresql", 1))?
-        .unwrap_or_default();
-    if !backup.command.is_empty() {
-        // The stanza can only be created once the new primary runs, which retains its WAL until then.
-        let push = replaced(&member.settings["archive_command"], &replace);
-        file["postgresql"]["parameters"]["archive_command"] =
-            json!(format!("({push}) || ({} stanza-create && {push})", backup.command));
-    }
-    let yaml = member.to_yaml(&file).await?;
-    member_file(
-        &read(&service.file)?,
-        &service.file,
-        &Config::parse(&yaml, "the generated file").with_context(|| "could not configure Patroni")?,
-        &replace,
-    )?;
-    let has_address = hold_unit().await?.is_some();
-    let hold = |verb| {
-        Vec::from_iter([SYSTEMCTL, verb, HOLD_UNIT].into_iter().filter(|_| has_address).map(str::to_owned))
-    };
-    let takeover = TakeoverConfig {
-        patronictl: service.patronictl(),
-        replace,
-        option: backup.options.clone(),
-        hold_address: hold("start"),
-        release_address: hold("stop"),
-    };
-    Ok((yaml, Some(takeover), backup))
+    Ok(())
 }
 
 /// Whether `finish` has stopped this member without a successor, and so has cleaned up.
 pub(super) fn is_retired() -> bool {
-    own(RETIRED).exists()
+    installed(RETIRED).exists()
 }
 
 /// Undoes what `configure` has changed outside its directory.
@@ -254,7 +302,7 @@ pub(super) async fn remove(member: &Member) -> Result<()> {
 
 /// Fails while a cluster depends on the generated files.
 fn check_unused() -> Result<()> {
-    match read(own("patroni.yml")).ok().and_then(|text| Config::parse(&text, "").ok()) {
+    match read(installed("patroni.yml")).ok().and_then(|text| Config::parse(&text, "").ok()) {
         Some(file) if is_occupied(&file.data_dir) => Err(refusal(
             format!("the cluster in \"{}\" still needs the files in \"{DIRECTORY}\"", file.data_dir),
             "Run \"pgleap finish --take-port\" or \"pgleap cancel\" first.",
@@ -264,7 +312,7 @@ fn check_unused() -> Result<()> {
 }
 
 fn granted() -> Vec<String> {
-    read(own("grants.json")).ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    read(installed("grants.json")).ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
 async fn change_grants(member: &Member, verb: &str, preposition: &str) -> Result<()> {
@@ -278,124 +326,40 @@ async fn change_grants(member: &Member, verb: &str, preposition: &str) -> Result
     Ok(())
 }
 
-/// Fails unless the new cluster gets an archive of its own, or needs none.
-fn archive(member: &Member, input: &Input, new: &Node, directory: &str) -> Result<Option<PgBackRest>> {
-    let setting = |name: &str| member.settings.get(name).map_or("", String::as_str);
-    let command = setting("archive_command");
-    let is_kept = |text: &str| replaced(text, &input.replace) == text;
-    let restore = [&member.file, &member.dynamic]
-        .into_iter()
-        .find_map(|all| all["postgresql"]["recovery_conf"]["restore_command"].as_str());
-    if !is_kept(command) && restore.is_some_and(is_kept) {
-        return Err(refusal(
-            "the new cluster's restore_command would read the old archive",
-            "Extend prepare_replace, also to the methods that create a replica.",
-        ));
-    }
-    // `check` compares the settings of an archive library.
-    if setting("archive_mode") == "off"
-        || command.is_empty()
-        || archives_nothing(command)
-        || !is_kept(command)
-    {
-        return Ok(None);
-    }
-    pgbackrest::discover(command, new, directory)?.map(Some).ok_or_else(|| {
-        refusal(
-            "the new cluster would write to the WAL archive of the old one",
-            "Create another archive, and name the part of archive_command that changes: -e '{\"prepare_replace\": {\"/wal/shop\": \"/wal/shop-new\"}}'.",
-        )
-    })
-}
-
-/// The agent's roots, and the other paths that it must write. `pairs` has each old directory with a new one.
-fn directories(
+/// The entries of `agent.toml` for both Patronis, and for what surrounds them.
+fn agent_settings(
     member: &Member,
-    pairs: &[(&str, &str)],
-    poolers: &[Pooler],
-    backup: &PgBackRest,
-) -> Result<(BTreeSet<PathBuf>, BTreeSet<PathBuf>)> {
-    let (mut roots, mut changed) = (BTreeSet::new(), BTreeSet::new());
-    for (old, new) in pairs.iter().filter(|(old, _)| !old.is_empty()) {
-        // One mount in the agent's sandbox, so that hard links work.
-        roots.extend(
-            Path::new(new)
-                .ancestors()
-                .skip(1)
-                .find(|path| Path::new(old).starts_with(path))
-                .map(PathBuf::from),
-        );
-        changed.extend(
-            Path::new(new).ancestors().skip(1).find(|path| old != new && path.exists()).map(PathBuf::from),
-        );
-    }
-    if roots.contains(Path::new("/")) {
-        return Err(refusal(
-            "the new directories would be created in \"/\"",
-            "Write the files yourself; see docs/patroni.md.",
-        ));
-    }
-    roots.extend(
-        pgleap_postgres::LocalHost::wal_dir_in(Path::new(&member.node.data_dir))
-            .read_link()
-            .ok()
-            .filter(|path| path.is_absolute()),
-    );
-    roots.extend(
-        poolers.iter().flat_map(|pooler| &pooler.installed.files).map(|file| parent(file).to_owned()),
-    );
-    let mut files = vec![PathBuf::from(&member.service.file)];
-    for pooler in poolers {
-        files.push(pooler.installed.files[0].clone());
-        files.extend((!pooler.local_auth_users.is_empty()).then(|| pooler.installed.auth_file()));
-    }
-    let is_writable = |path: &Path| eaccess(path, AccessFlags::W_OK).is_ok();
-    let mut writable = BTreeSet::from_iter(files.iter().map(|file| parent(file).to_owned()));
-    writable.extend(
-        backup
-            .options
-            .iter()
-            .map(|one| if is_writable(parent(&one.file)) { parent(&one.file) } else { &one.file }.to_owned()),
-    );
-    files.extend(backup.options.iter().map(|one| one.file.clone()));
-    files.retain(|file| file.metadata().is_ok_and(|found| found.uid() != geteuid().as_raw()));
-    let foreign = BTreeSet::from_iter(
-        changed
-            .union(&writable)
-            .filter(|path| !is_writable(path))
-            .chain(&files)
-            .map(|path| path.to_string_lossy()),
-    );
-    if !foreign.is_empty() {
-        return Err(refusal(
-            format!("user {} must own {}", member.service.user, Vec::from_iter(foreign).join(", ")),
-            "Change the owner with chown. Move a file that is directly in a system directory, such as /etc, to one of its own, and leave a link.",
-        ));
-    }
-    writable.extend([DIRECTORY, &member.node.socket_dir].map(PathBuf::from));
-    writable
-        .extend(member.settings.get("log_directory").map(PathBuf::from).filter(|path| path.is_absolute()));
-    roots.union(&writable).try_for_each(|path| word(&path.to_string_lossy()).map(drop))?;
-    Ok((roots, writable))
-}
-
-/// The entries of `agent.toml` for both Patronis.
-fn agent_settings(member: &Member, scope: &str, takeover: Option<&TakeoverConfig>) -> Result<String> {
+    input: &Input,
+    (scope, takeover): (&str, Option<&TakeoverConfig>),
+    installation: &Installation,
+) -> Result<String> {
     let Member { service, access, .. } = member;
     let entry = |scope: &str, file: &Path, unit: &str, takeover: Option<&TakeoverConfig>| {
         let (cert, key) = access.identity.clone().unzip();
         let (user, password_file) =
-            access.login.as_ref().map(|(user, _)| (user, own("rest-password"))).unzip();
-        let mut keys = json!({
+            access.login.as_ref().map(|(user, _)| (user, input.own("rest-password"))).unzip();
+        json!({
             "scope": scope, "config": file, "start": [SYSTEMCTL, "start", unit], "stop": [SYSTEMCTL, "stop", unit],
             "ca": access.ca, "cert": cert, "key": key, "user": user, "password_file": password_file, "takeover": takeover,
-        });
-        keys.as_object_mut().into_iter().for_each(|keys| keys.retain(|_, value| !value.is_null()));
-        keys
+        })
     };
     let entries = [
         entry(&member.config.scope, service.file.as_ref(), &service.unit, None),
-        entry(scope, &own("patroni.yml"), UNIT, takeover),
+        entry(scope, &input.own("patroni.yml"), UNIT, takeover),
     ];
-    toml::to_string(&json!({ "patroni": entries })).with_context(|| "could not configure the agent")
+    let mut settings = json!({ "patroni": entries, "installation": installation });
+    remove_nulls(&mut settings);
+    toml::to_string(&settings).with_context(|| "could not configure the agent")
+}
+
+/// TOML has none.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(keys) => {
+            keys.retain(|_, value| !value.is_null());
+            keys.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(all) => all.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
 }

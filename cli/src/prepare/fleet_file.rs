@@ -8,12 +8,16 @@ use jiff::Timestamp;
 use pgleap_common::pg_version::{Feature, PgVersion};
 use pgleap_core::fleet::parse_new;
 use pgleap_core::patroni::{ImportedCluster, SameHosts, toml_with};
+use pgleap_proto::fleet::Finding;
 use pgleap_system::error::{Result, WithContext};
+use pgleap_system::program::Program;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::findings::Topic;
 use super::member::Member;
-use super::{DIRECTORY, Input, Way, clients, patroni_file, refusal};
+use super::schedules::Schedule;
+use super::{Input, Way, clients, parent, patroni_file, refusal};
 
 /// How many ports after those of the old member are candidates.
 const PORT_RANGE: usize = 100;
@@ -50,7 +54,12 @@ pub(super) struct Description {
     rules: String,
     /// A digest of the settings that Patroni does not write.
     settings: Option<String>,
-    notes: Vec<String>,
+    /// The operator's choice for the new data directory.
+    chosen_data_dir: Option<String>,
+    pub schedules: BTreeSet<Schedule>,
+    /// The DCS lets Patroni use only the old cluster's keys.
+    pub needs_nested_keys: bool,
+    findings: Vec<Finding>,
 }
 
 pub(super) fn is_occupied(directory: &str) -> bool {
@@ -76,6 +85,18 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         return Err(refusal(
             format!("cannot generate a new cluster from a configuration with \"{key}\""),
             "See docs/patroni.md.",
+        ));
+    }
+    let old_directories = [config.data_dir.trim_end_matches('/'), &node.data_dir];
+    let is_known =
+        |old: &&String| old_directories.contains(&old.as_str()) || member.cluster.tablespaces.contains(old);
+    if !input.directories.is_empty() && !input.directories.keys().any(|old| is_known(&old)) {
+        return Err(refusal(
+            "prepare_directories names no directory of this member",
+            format!(
+                "Its keys are the data directory \"{}\", or the locations of tablespaces.",
+                config.data_dir
+            ),
         ));
     }
     let new = SameHosts { major: input.to, ..SameHosts::default() };
@@ -113,7 +134,7 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         }
         keys
     };
-    let mut login = json!({"user": config.replicator, "passfile": format!("{DIRECTORY}/pgpass")});
+    let mut login = json!({"user": config.replicator, "passfile": input.own("pgpass")});
     for key in
         ["sslmode", "sslrootcert"].into_iter().filter(|key| !member.login("replication", key).is_empty())
     {
@@ -131,9 +152,15 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
         .query_one(FILES, &[])
         .await
         .with_context(|| "could not read PostgreSQL's configuration")?;
-    let overridden = files.get::<_, Option<&str>>(2).map(|names| {
-        format!("warning: ALTER SYSTEM overrides Patroni's values of {names}, but the new cluster gets Patroni's; move them there")
-    });
+    let mut findings = [clients::findings(member, &poolers), patroni_file::notes(file, dynamic)].concat();
+    findings.extend(files.get::<_, Option<&str>>(2).map(|names| {
+        let message =
+            format!("ALTER SYSTEM overrides Patroni's values of {names}, but the new cluster gets Patroni's");
+        Topic::Configuration.warning(message, "Move them to Patroni's configuration.")
+    }));
+    Topic::Host.attempt(check_polkit(input).await, &mut findings);
+    let nested = member.needs_nested_keys(&format!("{}-{}", config.scope, input.to)).await;
+    let chosen = old_directories.into_iter().find_map(|old| input.directories.get(old));
     Ok(Description {
         settings: files.get(1),
         rules: files.get::<_, Option<String>>(0).filter(|_| !config.has_hba).unwrap_or_default(),
@@ -147,20 +174,31 @@ pub(super) async fn describe(member: &Member, input: &Input) -> Result<Descripti
             .filter(is_used)
             .chain(crate::local::configured_ports())
             .collect(),
-        is_occupied: [&config.data_dir, &config.config_dir]
-            .iter()
+        is_occupied: [chosen.is_none().then_some(&*node.data_dir), parent(&node.config_file).to_str()]
+            .into_iter()
+            .flatten()
             .any(|path| is_occupied(&new.directory(path, node.major))),
+        chosen_data_dir: chosen.cloned(),
+        schedules: member.surroundings.schedules.clone(),
+        needs_nested_keys: Topic::Host.attempt(nested, &mut findings).unwrap_or_default(),
         login,
         poolers: poolers.iter().map(pooler).collect(),
         has_session_pools: poolers.iter().any(|pooler| pooler.has_session_pools),
         grants: grants.iter().map(|row| row.get(0)).collect(),
-        notes: [
-            clients::notes(member, &poolers),
-            patroni_file::notes(file, dynamic),
-            Vec::from_iter(overridden),
-        ]
-        .concat(),
+        findings,
     })
+}
+
+/// The role `agent` would refuse this, but only after other changes.
+async fn check_polkit(input: &Input) -> Result<()> {
+    let printed = Program::new("/usr/bin/pkaction").arg("--version").run().await;
+    if input.allows_any_unit || !printed.is_ok_and(|printed| printed.stdout.trim().ends_with(" 0.105")) {
+        return Ok(());
+    }
+    Err(refusal(
+        "polkit 0.105 cannot restrict the agent to some units",
+        "To let it manage every unit, add -e agent_any_unit=true.",
+    ))
 }
 
 /// The cluster with each member as it describes itself.
@@ -247,18 +285,29 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
         }
     }
     cluster["pooler"] = json!(poolers);
-    let mut notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes).map(String::as_str));
+    choose_directories(&mut cluster["new"]["node"], input);
+    let of_member = |one: &Description| {
+        Vec::from_iter(one.findings.iter().map(|it| Finding { subject: one.name.clone(), ..it.clone() }))
+    };
+    let mut findings = Vec::from_iter(all.iter().flat_map(of_member));
     if all.iter().any(|one| one.has_session_pools) {
         cluster["traffic"] = json!({"session_pools": "reconnect"});
-        notes.insert(
-            "note: PgBouncer pools sessions: each switchover and \"finish\" disconnects their clients",
+        findings.push(
+            Topic::Clients.note(
+                "PgBouncer pools sessions: each switchover and \"finish\" disconnects their clients",
+                "",
+            ),
         );
     }
     if all.iter().any(|one| one.rules != first.rules) {
-        notes.insert("warning: the members have different rules in pg_hba.conf, but all new nodes get those of one member");
+        let message =
+            "the members have different rules in pg_hba.conf, but all new nodes get those of one member";
+        findings.push(Topic::Configuration.warning(message, "Give all members the same rules."));
     }
     if all.iter().any(|one| one.settings != first.settings) {
-        notes.insert("warning: the members have different settings outside Patroni, but all new nodes get those of one member; move them to Patroni's files");
+        let message =
+            "the members have different settings outside Patroni, but all new nodes get those of one member";
+        findings.push(Topic::Configuration.warning(message, "Move them to Patroni's files."));
     }
     let text = toml::to_string(&file).with_context(context)?;
     let cluster = parse_new(&text, "the generated fleet file").with_context(context)?.clusters.remove(0);
@@ -282,8 +331,27 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
             "Leave one there. Or send the readers to the primary, and add -e prepare_accept_no_replica=true.",
         ));
     }
-    let summary = Vec::from_iter(nodes.chain(notes.into_iter().map(str::to_owned)));
-    Ok(json!({"cluster": cluster.name, "fleet": text, "summary": summary}))
+    Ok(json!({"cluster": cluster.name, "fleet": text, "nodes": Vec::from_iter(nodes), "findings": findings}))
+}
+
+/// Applies `prepare_directories` to the new nodes.
+fn choose_directories(nodes: &mut Value, input: &Input) {
+    for node in nodes.as_array_mut().into_iter().flatten() {
+        let is_own = |one: &&Description| {
+            one.cluster
+                .members
+                .iter()
+                .any(|member| member.name == one.name && node["address"] == member.address)
+        };
+        if let Some(chosen) = input.members.iter().find(is_own).and_then(|one| one.chosen_data_dir.as_ref()) {
+            node["data_dir"] = json!(chosen);
+        }
+        for map in node.get_mut("tablespaces").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(chosen) = map["from"].as_str().and_then(|from| input.directories.get(from)) {
+                map["to"] = json!(chosen);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -328,7 +396,7 @@ mod tests {
 
     #[test]
     fn new_primary_is_beside_the_leader_on_a_port_that_is_free_everywhere() {
-        let summary = &planned(&[1, 2]).unwrap()["summary"];
+        let summary = &planned(&[1, 2]).unwrap()["nodes"];
         assert_eq!(
             summary[0],
             "db.2: PostgreSQL 18 on port 5435 in /disk2/18/main, Patroni at http://10.0.0.2:8009"

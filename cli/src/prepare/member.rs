@@ -5,15 +5,20 @@ use std::path::Path;
 use std::process::Stdio;
 
 use pgleap_common::patroni::{Access, Config};
+use pgleap_core::check::archives_nothing;
 use pgleap_core::patroni::{ImportedCluster, Sources, discover};
+use pgleap_host::patroni::keys::{self, NESTED};
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::node::Node;
 use pgleap_system::error::{Result, StepError, WithContext};
-use serde_json::Value;
+use pgleap_system::program::Program;
+use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
+use super::layout::Versions;
 use super::service::Service;
-use super::{read, refusal};
+use super::surroundings::Surroundings;
+use super::{Input, parent, read, refusal};
 use crate::import;
 
 pub(super) struct Member {
@@ -28,11 +33,13 @@ pub(super) struct Member {
     pub session: Session,
     /// The settings of the running server.
     pub settings: BTreeMap<String, String>,
+    pub surroundings: Surroundings,
 }
 
 impl Member {
-    pub async fn find(unit: &str) -> Result<Member> {
-        let service = Service::enter(unit).await?;
+    pub async fn find(input: &Input) -> Result<Member> {
+        let surroundings = Surroundings::find().await?;
+        let service = Service::enter(&input.unit).await?;
         let text = read(&service.file)?;
         let config =
             Config::parse(&text, &service.file).with_context(|| "could not read Patroni's configuration")?;
@@ -50,6 +57,15 @@ impl Member {
             ));
         }
         let mut cluster = discover(&sources)?;
+        let versions = Versions { old: cluster.major, new: input.to };
+        for own in cluster.members.iter_mut().filter(|member| member.name == config.name) {
+            own.data_dir = versions.lasting(&own.data_dir, &input.directories);
+            if !own.config_file.is_empty() {
+                let directory =
+                    versions.lasting(&parent(&own.config_file).to_string_lossy(), &input.directories);
+                own.config_file = format!("{directory}/postgresql.conf");
+            }
+        }
         let node = running(&config, &cluster)?;
         let session = sql::connect_any(&node).await.map_err(|error| {
             error.with_hint("The agent needs a rule in pg_hba.conf that admits the superuser on the socket without a password, such as peer.")
@@ -75,7 +91,49 @@ impl Member {
             cluster,
             node,
             session,
+            surroundings,
         })
+    }
+
+    /// `None` if the server archives nothing by a command.
+    pub fn archive_command(&self) -> Option<&str> {
+        let command =
+            self.settings.get("archive_command").filter(|_| self.settings["archive_mode"] != "off")?;
+        (!command.is_empty() && !archives_nothing(command)).then_some(command)
+    }
+
+    /// A namespace among the cluster's own keys.
+    pub fn nested_namespace(&self) -> String {
+        format!("/{}/{}/{NESTED}/", self.config.namespace.trim_matches('/'), self.config.scope)
+            .replace("//", "/")
+    }
+
+    /// Fails unless the login in Patroni's `file` can read the keys of this scope.
+    pub async fn list_cluster(&self, file: &str, scope: &str) -> Result<()> {
+        let list = Program::new(self.service.patronictl()).args(["-c", file, "list", "--", scope]);
+        list.env("LC_ALL", "C.UTF-8").env("HOME", "/").run().await.map(drop)
+    }
+
+    /// Whether the new cluster's keys have to be below those of the old one. Pigsty's user of etcd has no others.
+    pub async fn needs_nested_keys(&self, new_scope: &str) -> Result<bool> {
+        let Err(error) = self.list_cluster(&self.service.file, new_scope).await else { return Ok(false) };
+        let nested = async {
+            keys::beside_nested(self.service.command[0].as_ref(), &self.service.file).run().await?;
+            let mut file = self.file.clone();
+            file["namespace"] = json!(self.nested_namespace());
+            let copy = tempfile::NamedTempFile::new_in("/tmp")
+                .with_context(|| "could not create a temporary file")?;
+            std::fs::write(copy.path(), file.to_string())
+                .with_context(|| "could not write a temporary file")?;
+            self.list_cluster(&copy.path().to_string_lossy(), new_scope).await
+        };
+        if self.config.store == "etcd3" && nested.await.is_ok() {
+            return Ok(true);
+        }
+        let prefix = format!("/{}/{}-", self.config.namespace.trim_matches('/'), self.config.scope);
+        Err(error.context(format!("Patroni's login to the DCS cannot read the keys that begin with \"{prefix}\"")).with_hint(
+            format!("Grant it these keys. With etcd: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}"),
+        ))
     }
 
     /// A key of `postgresql.authentication`, such as the `password` of `replication`. Empty if it is not set.

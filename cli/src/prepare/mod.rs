@@ -1,16 +1,26 @@
 //! `pgleap prepare`: the steps of the playbooks `prepare` and `cleanup`. They read JSON on standard input and print
 //! JSON without secrets. On a member they start as root, and become Patroni's user before they read any of its files.
 
+mod backups;
 mod clients;
 mod configure;
+mod directories;
+mod exporters;
+mod findings;
 mod fleet_file;
 mod haproxy;
+mod layout;
 mod member;
 mod patroni_file;
 mod pgbackrest;
+mod review;
+mod schedules;
 mod service;
+mod successor;
+mod surroundings;
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use pgleap_core::fleet::{ClusterSpec, OldNodeSpec, parse_new};
@@ -26,10 +36,11 @@ use member::Member;
 const DIRECTORY: &str = "/etc/pgleap/new";
 /// The new cluster's Patroni until `finish`.
 const UNIT: &str = "pgleap-patroni.service";
+const UNITS: &str = "/etc/systemd/system";
 
 #[derive(Debug, Subcommand)]
 pub enum Prepare {
-    /// On a member: discover Patroni, PgBouncer and HAProxy
+    /// On a member: discover Patroni and what surrounds it
     Describe,
     /// Combine the descriptions of all members into a fleet file
     Plan,
@@ -41,6 +52,14 @@ pub enum Prepare {
     },
     /// On a member, once all are configured: find the addresses that "status" can try
     Services,
+    /// On a member: have its exporters follow the cluster that accepts writes
+    #[command(hide = true)]
+    Exporters,
+    /// In an exporter's unit: start it with the port of that cluster
+    #[command(hide = true)]
+    Exporter(exporters::Exporter),
+    /// Decide from all findings whether the operation may start, and write the plan
+    Review,
     /// On a member: revoke the privileges and remove the password that "configure" has added
     Remove,
 }
@@ -71,9 +90,26 @@ struct Input {
     replace: BTreeMap<String, String>,
     members: Vec<fleet_file::Description>,
     fleet: String,
+    /// The operator's choice of a new directory for an old one.
+    directories: BTreeMap<String, String>,
+    /// With `--check`: a temporary directory for the generated files. Nothing else may change. Otherwise empty.
+    preview: String,
+    /// polkit may let the agent manage every unit.
+    allows_any_unit: bool,
+    exporters: Vec<exporters::Found>,
+    review: review::Review,
 }
 
 impl Input {
+    fn is_preview(&self) -> bool {
+        !self.preview.is_empty()
+    }
+
+    /// A generated file.
+    fn own(&self, name: &str) -> PathBuf {
+        Path::new(if self.is_preview() { self.preview.as_str() } else { DIRECTORY }).join(name)
+    }
+
     /// The planned cluster, and this member in it.
     fn cluster(&self, member: &Member) -> Result<(ClusterSpec, OldNodeSpec)> {
         let cluster =
@@ -88,6 +124,9 @@ impl Input {
 
 impl Prepare {
     pub(super) async fn run(self, out: &mut Out) -> Outcome {
+        if let Prepare::Exporter(exporter) = self {
+            return Ok(exporter.exec().map_err(|error| error.diagnostic)?);
+        }
         let result = async {
             if std::io::IsTerminal::is_terminal(&std::io::stdin()) {
                 return Err(refusal(
@@ -96,7 +135,7 @@ impl Prepare {
                 ));
             }
             let input: Input = serde_json::from_reader(std::io::stdin()).with_context(|| "invalid input")?;
-            let member = || Member::find(&input.unit);
+            let member = || Member::find(&input);
             match self {
                 Prepare::Describe => Ok(json!(fleet_file::describe(&member().await?, &input).await?)),
                 Prepare::Plan => fleet_file::plan(&input, jiff::Timestamp::now()),
@@ -104,6 +143,9 @@ impl Prepare {
                     configure::configure(&member().await?, &input, dry_run).await
                 }
                 Prepare::Services => clients::services(&member().await?, &input).await,
+                Prepare::Exporters => exporters::install(&input.exporters).await.map(|()| json!({})),
+                Prepare::Review => Ok(json!(input.review.verdict())),
+                Prepare::Exporter(_) => Ok(json!({})),
                 Prepare::Remove if configure::is_retired() => Ok(json!({})),
                 Prepare::Remove => configure::remove(&member().await?).await.map(|()| json!({})),
             }
@@ -116,7 +158,11 @@ fn refusal(message: impl Into<String>, hint: impl Into<String>) -> StepError {
     StepError::unspecified(message).with_hint(hint)
 }
 
-fn read(path: impl AsRef<std::path::Path>) -> Result<String> {
+fn parent(path: &(impl AsRef<Path> + ?Sized)) -> &Path {
+    path.as_ref().parent().unwrap_or(path.as_ref())
+}
+
+fn read(path: impl AsRef<Path>) -> Result<String> {
     std::fs::read_to_string(&path)
         .with_context(|| format!("could not read file \"{}\"", path.as_ref().display()))
 }

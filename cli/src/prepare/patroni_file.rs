@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use pgleap_host::patroni::takeover_files::replace_in;
+use pgleap_proto::fleet::Finding;
 use pgleap_proto::node::Node;
 use serde_json::{Value, json};
 
 use super::DIRECTORY;
+use super::findings::Topic;
 
 /// The old member.
 pub(super) struct Live<'a> {
@@ -16,14 +18,18 @@ pub(super) struct Live<'a> {
 }
 
 /// What only one Patroni on a host can have.
-pub(super) fn notes(file: &Value, dynamic: &Value) -> Vec<String> {
+pub(super) fn notes(file: &Value, dynamic: &Value) -> Vec<Finding> {
     let has_callbacks = [file, dynamic]
         .iter()
         .any(|all| all["postgresql"]["callbacks"].as_object().is_some_and(|all| !all.is_empty()));
     let has_watchdog = ["automatic", "required"].iter().any(|mode| file["watchdog"]["mode"] == *mode);
     let lacking =
         [(has_callbacks, "callbacks"), (has_watchdog, "watchdog")].into_iter().filter(|(has, _)| *has);
-    lacking.map(|(_, what)| format!("note: the new cluster has no {what} until \"finish\"")).collect()
+    lacking
+        .map(|(_, what)| {
+            Topic::Configuration.note(format!("the new cluster has no {what} until \"finish\""), "")
+        })
+        .collect()
 }
 
 pub(super) fn generate(live: &Live<'_>, new: &Node, replace: &BTreeMap<String, String>) -> Value {

@@ -1,18 +1,22 @@
-//! Gives the new cluster the same pgBackRest stanza in a subdirectory of each repository. Until `finish`, its
+//! Gives the new cluster the same pgBackRest stanza in another directory of each repository. Until `finish`, its
 //! environment overrides the options; then they are written to the configuration. So all commands stay as they are.
 
 use std::path::{Path, PathBuf};
 
+use pgleap_host::installation::links::{Links, through};
 use pgleap_host::patroni::takeover_files::section_of;
 use pgleap_proto::node::Node;
 use pgleap_system::config::IniOption;
 use pgleap_system::error::{Result, WithContext};
 use pgleap_system::program::Program;
 
+use super::findings::{Change, Kind};
+use super::layout::{Counterpart, Versions};
 use super::{read, refusal, word};
 
 const FILES: [&str; 2] = ["/etc/pgbackrest/pgbackrest.conf", "/etc/pgbackrest.conf"];
 const INCLUDES: &str = "/etc/pgbackrest/conf.d";
+const DEFAULT_REPOSITORY: &str = "/var/lib/pgbackrest";
 const HINT: &str =
     "Create a stanza for the new cluster, and name it with prepare_replace; see docs/prepare.md.";
 
@@ -22,11 +26,38 @@ pub(super) struct PgBackRest {
     pub command: String,
     /// As `NAME=VALUE`.
     pub environment: Vec<String>,
+    /// What the finish changes.
     pub options: Vec<IniOption>,
+    pub stanza: String,
+    /// Its configuration.
+    pub files: Vec<PathBuf>,
+    /// The new directories that the installer's links will lead to.
+    pub counterparts: Vec<Counterpart>,
+    /// The existing directories in which the new cluster has a repository.
+    pub local: Vec<String>,
+    /// The old repositories that have a retention.
+    pub old: Vec<OldRepository>,
 }
 
-/// `None` if the `archive_command` does not run pgBackRest. `directory` is unique to the new cluster.
-pub(super) fn discover(archive_command: &str, new: &Node, directory: &str) -> Result<Option<PgBackRest>> {
+#[derive(Debug)]
+pub(super) struct OldRepository {
+    pub key: u16,
+    pub path: String,
+    pub retention_type: String,
+    pub retention: u32,
+}
+
+/// Where the new cluster is.
+pub(super) struct Destination<'a> {
+    pub new: &'a Node,
+    /// The name of a subdirectory that is unique to it.
+    pub directory: &'a str,
+    pub links: &'a Links,
+    pub versions: Versions,
+}
+
+/// `None` if the `archive_command` does not run pgBackRest.
+pub(super) fn discover(archive_command: &str, destination: &Destination<'_>) -> Result<Option<PgBackRest>> {
     let words = Vec::from_iter(
         archive_command
             .split([' ', '='])
@@ -57,13 +88,28 @@ pub(super) fn discover(archive_command: &str, new: &Node, directory: &str) -> Re
         }
     }
     let mut all = Vec::new();
-    for file in files {
-        all.extend(parse(&read(&file)?, &file.canonicalize().unwrap_or(file)));
+    for file in &files {
+        all.extend(parse(&read(file)?, &file.canonicalize().unwrap_or_else(|_| file.clone())));
     }
-    Ok(Some(PgBackRest { command, ..adapt(&all, stanza, new, directory)? }))
+    Ok(Some(PgBackRest { command, files, ..adapt(&all, stanza, destination)? }))
 }
 
 impl PgBackRest {
+    /// Its part of the plan.
+    pub fn changes(&self) -> Vec<Change> {
+        let options = self.options.iter().map(|one| {
+            Kind::Files.change(one.file.display(), format!("The finish sets {}={}", one.name, one.value))
+        });
+        let created = self
+            .counterparts
+            .iter()
+            .map(|one| Kind::Directories.change(&one.directory, "Created for pgBackRest"));
+        let old = self.old.iter().map(|one| {
+            Kind::Directories.change(&one.path, "The old backups. The cleanup leaves a timer pgbackrest-expire-* that applies their retention, and then removes itself")
+        });
+        options.chain(created).chain(old).collect()
+    }
+
     /// Fails if it does not know the new version, by creating a stanza for an empty cluster.
     pub async fn check_version(&self, new: &Node) -> Result<()> {
         let Some((program, _)) = self.command.split_once(' ') else { return Ok(()) };
@@ -99,7 +145,8 @@ fn parse(text: &str, file: &Path) -> Vec<IniOption> {
     text.lines().filter_map(option).collect()
 }
 
-fn adapt(all: &[IniOption], stanza: &str, new: &Node, directory: &str) -> Result<PgBackRest> {
+fn adapt(all: &[IniOption], stanza: &str, destination: &Destination<'_>) -> Result<PgBackRest> {
+    let &Destination { new, directory, links, versions } = destination;
     let own = Vec::from_iter(
         all.iter()
             .filter(|one| ["global", stanza].contains(&one.section.split(':').next().unwrap_or_default())),
@@ -149,29 +196,67 @@ fn adapt(all: &[IniOption], stanza: &str, new: &Node, directory: &str) -> Result
         )
     };
     let repositories = Some(numbers("repo")).filter(|all| !all.is_empty()).unwrap_or([1].into());
-    let mut options = Vec::from_iter(
-        repositories.iter().map(|number| subdirectory(format!("repo{number}-path"), "/var/lib/pgbackrest")),
-    );
-    // The spool directory says which segments are archived, and both clusters use the same names.
-    options.push(subdirectory("spool-path".to_owned(), "/var/spool/pgbackrest"));
-    let mut environment = vec![format!(
-        "PGBACKREST_LOCK_PATH={}",
-        subdirectory("lock-path".to_owned(), "/tmp/pgbackrest").value
-    )];
-    for number in numbers("pg") {
-        options.extend(
-            find(&format!("pg{number}-path"))
-                .map(|one| IniOption { value: new.data_dir.clone(), ..one.clone() }),
-        );
-        environment.push(format!("PGBACKREST_PG{number}_PORT={}", new.port));
+    let value = |name: &str| find(name).map(|one| one.value.trim_end_matches('/'));
+    let mut found = PgBackRest { stanza: stanza.to_owned(), ..PgBackRest::default() };
+    // Each option with its value until the finish, and whether the file has to get it then.
+    let mut settings = Vec::new();
+    let mut relocate = |name: String, default: &str, is_local: bool| {
+        let counterpart =
+            value(&name).filter(|_| is_local).and_then(|path| versions.counterpart(links, path));
+        let option = subdirectory(name, default);
+        settings.push(match &counterpart {
+            Some(Counterpart { directory, .. }) => (IniOption { value: directory.clone(), ..option }, false),
+            None => (option, true),
+        });
+        found.counterparts.extend(counterpart);
+    };
+    let mut local = Vec::new();
+    for key in repositories {
+        let setting = |name: &str| value(&format!("repo{key}-{name}"));
+        let is_local = setting("type").is_none_or(|kind| ["posix", "cifs"].contains(&kind));
+        relocate(format!("repo{key}-path"), DEFAULT_REPOSITORY, is_local);
+        let path = setting("path").unwrap_or(DEFAULT_REPOSITORY);
+        let real = Path::new(path).canonicalize().ok().filter(|_| is_local);
+        local.extend(is_local.then(|| format!("repo{key}-path")));
+        found.old.extend(setting("retention-full").and_then(|number| number.parse().ok()).map(|retention| {
+            OldRepository {
+                key,
+                path: real.map_or_else(
+                    || format!("/{}", path.trim_start_matches('/')),
+                    |real| real.display().to_string(),
+                ),
+                retention_type: setting("retention-full-type").unwrap_or("count").to_owned(),
+                retention,
+            }
+        }));
     }
-    environment.extend(
-        options
-            .iter()
-            .map(|one| format!("PGBACKREST_{}={}", one.name.to_uppercase().replace('-', "_"), one.value)),
-    );
-    options.retain(|one| one.name != "spool-path" || find("archive-async").is_some());
-    Ok(PgBackRest { command: String::new(), environment, options })
+    // The spool directory says which segments are archived, and both clusters use the same names.
+    relocate("spool-path".to_owned(), "/var/spool/pgbackrest", true);
+    let lock = subdirectory("lock-path".to_owned(), "/tmp/pgbackrest");
+    found.environment.push(format!("PGBACKREST_LOCK_PATH={}", lock.value));
+    for number in numbers("pg") {
+        settings.extend(
+            find(&format!("pg{number}-path"))
+                .map(|one| (IniOption { value: new.data_dir.clone(), ..one.clone() }, true)),
+        );
+        found.environment.push(format!("PGBACKREST_PG{number}_PORT={}", new.port));
+    }
+    for (mut option, is_written) in settings {
+        found.environment.push(format!(
+            "PGBACKREST_{}={}",
+            option.name.to_uppercase().replace('-', "_"),
+            option.value
+        ));
+        found
+            .local
+            .extend(local.contains(&option.name).then(|| super::parent(&option.value).display().to_string()));
+        option.value = through(links, &option.value);
+        let is_used = option.name != "spool-path" || find("archive-async").is_some();
+        found
+            .options
+            .extend((is_written && is_used && value(&option.name) != Some(&option.value)).then_some(option));
+    }
+    Ok(found)
 }
 
 #[cfg(test)]
@@ -180,7 +265,13 @@ mod tests {
 
     fn options(text: &str) -> Result<String> {
         let new = Node { data_dir: "/18".into(), ..Node::default() };
-        let found = adapt(&parse(&format!("{text}\n[a]\npg1-path = /15"), "/f".as_ref()), "a", &new, "new")?;
+        let destination = Destination {
+            new: &new,
+            directory: "new",
+            links: &Links::new(),
+            versions: Versions { old: 15, new: 18 },
+        };
+        let found = adapt(&parse(&format!("{text}\n[a]\npg1-path = /15"), "/f".as_ref()), "a", &destination)?;
         Ok(found.options.iter().map(|one| format!("[{}] {}={} ", one.section, one.name, one.value)).collect())
     }
 

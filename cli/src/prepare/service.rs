@@ -46,6 +46,16 @@ impl Process {
         format!("/proc/{}/{name}", self.pid).into()
     }
 
+    /// The service whose main process this is. Any user could imitate a command line.
+    pub async fn own_unit(&self) -> Result<Option<String>> {
+        let groups = read(self.path("cgroup")).unwrap_or_default();
+        let Some(unit) = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service")) else {
+            return Ok(None);
+        };
+        let main = systemctl(&["show", "--value", "--property=MainPID"], unit).await?;
+        Ok((main == self.pid.to_string()).then(|| unit.to_owned()))
+    }
+
     /// The file that an argument names, with links resolved.
     pub fn file(&self, argument: &str) -> Option<String> {
         self.path("cwd")
@@ -69,7 +79,7 @@ pub(super) struct Service {
     text: String,
 }
 
-async fn systemctl(arguments: &[&str], unit: &str) -> Result<String> {
+pub(super) async fn systemctl(arguments: &[&str], unit: &str) -> Result<String> {
     Ok(Program::new(SYSTEMCTL)
         .args(arguments.iter().copied())
         .args(["--", unit])
@@ -104,17 +114,11 @@ impl Service {
     pub async fn enter(wanted: &str) -> Result<Service> {
         let mut found = BTreeMap::new();
         for process in Process::named("patroni") {
-            let groups = read(process.path("cgroup")).unwrap_or_default();
-            let Some(unit) = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service")) else {
-                continue;
-            };
-            // Any user could imitate the command line.
-            if unit != UNIT
-                && ["", unit, unit.trim_end_matches(".service")].contains(&wanted)
-                && systemctl(&["show", "--value", "--property=MainPID"], unit).await?
-                    == process.pid.to_string()
+            if let Some(unit) = process.own_unit().await?
+                && unit != UNIT
+                && ["", &unit, unit.trim_end_matches(".service")].contains(&wanted)
             {
-                found.insert(unit.to_owned(), process);
+                found.insert(unit, process);
             }
         }
         if found.len() > 1 {

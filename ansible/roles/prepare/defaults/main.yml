@@ -11,3 +11,5 @@ prepare_borrow: ""
 prepare_new_hosts: ""
 prepare_balancers: ""
 prepare_accept_no_replica: false
+prepare_rehearse: false
+prepare_directories: {}

@@ -26,9 +26,17 @@ argument_specs:
         type: bool
         default: false
       prepare_accept_warnings:
-        description: Whether to start even if `pgleap check` reports warnings.
+        description: The names of the warnings despite which to start, with commas between them. `true` accepts all.
+        type: raw
+        default: false
+      prepare_rehearse:
+        description: Runs `pgleap rehearse` instead of `pgleap start`, which undoes the operation once it is ready.
         type: bool
         default: false
+      prepare_directories:
+        description: The new directory for the old data directory, or for the location of a tablespace.
+        type: dict
+        default: {}
       prepare_replica_identity:
         description: Whether to run the statements of `pgleap check --fix-sql` that rewrite no table.
         type: bool

@@ -46,12 +46,16 @@
   run_once: true
   changed_when: true
 
-- name: Remove the generated units, and the record of the operation
-  ansible.builtin.shell:
-    cmd: >-
-      rm -f /etc/pgleap/prepared.json /etc/systemd/system/pgleap-patroni.service /etc/systemd/system/*.wants/pgleap-patroni.service
-      /etc/systemd/system/pgleap-hold-address.service
-  changed_when: true
+- name: Keep the old backups expiring
+  ansible.builtin.import_tasks: expire.yml
+
+- name: Remove the generated units
+  ansible.builtin.import_tasks: remove_units.yml
+
+- name: Remove the record of the operation
+  ansible.builtin.file:
+    path: /etc/pgleap/prepared.json
+    state: absent
 
 - name: Remove the context and the certificates
   delegate_to: localhost

@@ -1,8 +1,9 @@
 ---
-- name: Refuse check mode, and the inventory of a fleet
+- name: Refuse the inventory of a fleet
   ansible.builtin.fail:
-    msg: This playbook supports neither --check nor an inventory with the groups pgleap_agents and pgleap_coordinators.
-  when: ansible_check_mode or 'pgleap_agents' in groups or 'pgleap_coordinators' in groups
+    msg: This playbook does not support an inventory with the groups pgleap_agents and pgleap_coordinators.
+  run_once: true
+  when: "'pgleap_agents' in groups or 'pgleap_coordinators' in groups"
 
 - name: Refuse an unclear choice of hosts
   ansible.builtin.fail:
@@ -17,4 +18,8 @@
 
 - name: Configure the new cluster
   ansible.builtin.include_tasks: configure.yml
-  when: not prepare_is_active
+  when: not prepare_is_active and not ansible_check_mode
+
+- name: Check everything, and write the plan
+  ansible.builtin.include_tasks: preview.yml
+  when: ansible_check_mode

@@ -24,18 +24,31 @@
   failed_when: true
   when: prepare_watched.rc != 0
 
-- name: Start the new Patroni at boot
-  ansible.builtin.systemd_service:
-    name: pgleap-patroni.service
-    enabled: true
+- name: Start the new Patroni at boot, and the exporters of the new cluster
+  ansible.builtin.shell: # noqa: command-instead-of-module
+    cmd: |
+      set -e
+      systemctl enable --quiet pgleap-patroni.service
+      for unit in pgleap-subscriber-*.service; do
+        [ ! -e "$unit" ] || systemctl enable --quiet --now "$unit"
+      done
+    chdir: /etc/systemd/system
+  changed_when: true
 
-- name: Back up the new cluster with pgBackRest
+# One at a time, because the members may share a repository.
+- name: Create pgBackRest's stanza on each member
   ansible.builtin.shell:
-    cmd: systemd-run --quiet --wait --pipe --collect --unit=pgleap-backup --uid="$(stat -c %U /etc/pgleap/new)" /etc/pgleap/new/backup
+    cmd: "{{ prepare_backup_script }} --stanza-only"
+    removes: /etc/pgleap/new/backup
+  throttle: 1
+
+- name: Back up the new cluster
+  ansible.builtin.shell:
+    cmd: "{{ prepare_backup_script }}"
     removes: /etc/pgleap/new/backup
   when: prepare_backup | bool
 
 - name: Show the status
   ansible.builtin.debug:
-    msg: "{{ prepare_watched.stdout_lines + prepare_plan.summary | default([]) + prepare_member.summary | default([]) }}"
+    msg: "{{ prepare_watched.stdout_lines + prepare_outcome.summary | default([]) }}"
   run_once: true

@@ -19,3 +19,10 @@ prepare_input:
   replace: "{{ prepare_replace }}"
   members: "{{ prepare_hosts | map('extract', hostvars) | selectattr('prepare_described', 'defined') | map(attribute='prepare_described') }}"
   fleet: "{{ prepare_plan.fleet | default('') }}"
+  directories: "{{ prepare_directories }}"
+  preview: "{{ prepare_preview ~ '/new' if ansible_check_mode else '' }}"
+  allows_any_unit: "{{ agent_any_unit | default(false) | bool }}"
+  exporters: "{{ prepare_member.exporters | default([]) }}"
+prepare_preview: /var/cache/pgleap-check
+prepare_verdict: "{{ prepare_reviewed.stdout | from_json }}"
+prepare_backup_script: systemd-run --quiet --wait --pipe --collect --uid="$(stat -c %U /etc/pgleap/new)" /etc/pgleap/new/backup

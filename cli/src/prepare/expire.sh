@@ -1,0 +1,40 @@
+# Expires the backups from before an upgrade as if they were in one repository with those since. pgBackRest alone would
+# keep them for ever, because it counts each repository by itself. Its timer is removed once none is left.
+set -eu
+# shellcheck disable=SC2086
+if [ "$(grep -h retention-full $FILES)" != "$RETENTION" ]; then
+    echo "The retention has changed. Adapt $0, or remove the old backups yourself." >&2
+    exit 1
+fi
+is_done=true
+
+# expire REPOSITORY OLD_PATH count|time RETENTION
+expire() {
+    # Its own locks, so that "stop" concerns only the old repository.
+    old="env PGBACKREST_REPO$1_PATH=$2 PGBACKREST_LOCK_PATH=/tmp/old-repository $TOOL --log-level-file=off"
+    contents=$($old --repo="$1" --output=json info)
+    case $contents in
+        *'"code":1,'*) return ;;
+        *"\"version\":\"$NEW_MAJOR\""*)
+            echo "$2 has the new cluster too, so pgBackRest expires it." >&2
+            return
+            ;;
+    esac
+    newer=$($TOOL --repo="$1" --type=full --output=json info)
+    ends=$(echo "$newer" | grep -o '"stop":[0-9][0-9]*' | cut -d : -f 2 | sort -n)
+    if [ "$3" = count ]; then
+        keep=$(($4 - $(echo "$ends" | wc -w)))
+    elif [ -n "$ends" ] && [ "$(echo "$ends" | head -n 1)" -lt $(($(date +%s) - $4 * 86400)) ]; then
+        keep=0
+    else
+        keep=$4
+    fi
+    if [ "$keep" -gt 0 ]; then
+        is_done=false
+        $old --repo="$1" --repo"$1"-retention-full="$keep" expire
+    else
+        $old stop
+        $old --repo="$1" --force stanza-delete
+    fi
+}
+
