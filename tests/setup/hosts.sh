@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 # shellcheck source-path=SCRIPTDIR
 . ./lib.sh
 
-recipe=3 # Increase it to have the root file system recreated.
+recipe=4 # Increase it to have the root file system recreated.
 require_debian 'its hosts are Debian systemd containers'
 if [ "$(id -u)" -ne 0 ]; then
     say 'containers require root: the tests on real hosts will be skipped'
@@ -44,9 +44,9 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "recipe $recipe" ]; then
     # python3-apt is what Ansible installs packages with; the rest is what a database host has.
     logged 'create the root file system of the hosts' without_inherited_descriptors \
         mmdebstrap --variant=minbase --aptopt='Acquire::Retries "3"' \
-        --include=systemd,systemd-sysv,dbus,python3,python3-apt,iproute2,openssh-server,rsync,polkitd,etcd-server,postgresql-15 \
-        --include=haproxy,patroni,pgbackrest,pgbouncer,python3-kazoo \
-        --customize-hook='chroot "$1" systemctl disable etcd haproxy patroni pgbouncer' \
+        --include=systemd,systemd-sysv,dbus,python3,python3-apt,iproute2,openssh-server,rsync,polkitd,etcd-client,etcd-server,postgresql-15 \
+        --include=cron,haproxy,patroni,pgbackrest,pgbouncer,prometheus-postgres-exporter,python3-kazoo \
+        --customize-hook='chroot "$1" systemctl disable cron etcd haproxy patroni pgbouncer prometheus-postgres-exporter' \
         --customize-hook='chroot "$1" pg_dropcluster 15 main' \
         bookworm "$work" "$address"
     mv -T "$work" "$root"

@@ -56,6 +56,9 @@ pub struct Args {
     /// Run three hosts with Patroni, HAProxy, PgBouncer and pgBackRest instead, without pgleap; needs root
     #[arg(long, conflicts_with_all = ["old", "new", "coordinators", "no_traffic", "no_checksums", "settings"])]
     pub patroni: bool,
+    /// With --patroni: use the layout of Pigsty instead of autobase's
+    #[arg(long, requires = "patroni")]
+    pub pigsty: bool,
     /// Imitate two instances of a managed service, which pgleap reaches only by SQL and without a superuser
     #[arg(long, conflicts_with_all = ["patroni", "no_traffic", "no_checksums"])]
     pub managed: bool,

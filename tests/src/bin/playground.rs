@@ -96,7 +96,8 @@ async fn play_reference(args: &Args, lock: &PlaygroundLock) -> Result<()> {
         anyhow::bail!("--patroni needs containers: {why}");
     }
     say("Creating three hosts with PostgreSQL 15, Patroni, etcd, HAProxy, PgBouncer and pgBackRest.")?;
-    let fleet = Reference::boot(Stack::Current, &[]).await?;
+    let fleet = Reference::boot(if args.pigsty { Stack::Pigsty } else { Stack::Current }, &[]).await?;
+    fleet.surround().await?;
     let load = if args.rate > 0.0 { Some(fleet.load(args.rate).await?) } else { None };
     say(&format!(
         "

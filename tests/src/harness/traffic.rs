@@ -118,7 +118,14 @@ impl Fleet {
     pub async fn apply_with_hook(&mut self, host: &str, script: &str) -> Result<()> {
         let program = self.base.join(host).join("hook");
         self.base.user.write(&program, script, 0o755)?;
-        self.add_to_agent(host, &format!("[[hook]]\nname = \"name\"\nexec = [{program:?}]\n")).await?;
+        self.add_to_agent(
+            host,
+            &format!(
+                "[[hook]]\nname = \"name\"\nexec = [{program:?}]\nroles = [\"{}\"]\n",
+                super::postgres::APP
+            ),
+        )
+        .await?;
         self.apply_with_pooler("name", host, "hook = { name = \"name\" }").await
     }
 

@@ -1,4 +1,5 @@
-//! The reference fleet: three Patroni members on real hosts, as `reference.sh` installs them, without pgleap.
+//! The reference fleets: three Patroni members on real hosts, without pgleap. `reference.sh` installs them as autobase
+//! does, and `pigsty.sh` as Pigsty does.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -21,13 +22,41 @@ use crate::ledger::{self, Ledger, Target};
 /// The hosts.
 pub const MEMBERS: [&str; 3] = ["db1", "db2", "db3"];
 
-/// Which Patroni and DCS the fleet uses.
+/// What every layout has besides its own script. Variables: NEW_BIN, PGBACKREST, PATRONI_BIN.
+const PROGRAMS: &str = r#"set -eu
+ln -s "${NEW_BIN%/*}" /usr/lib/postgresql/18
+ln -s --backup --suffix=.debian "$PGBACKREST" /usr/bin/pgbackrest
+ln -s "$PATRONI_BIN/patronictl" /usr/local/bin/patronictl
+echo PATRONICTL_CONFIG_FILE=/etc/patroni/patroni.yml >>/etc/environment
+"#;
+
+/// The user of etcd gets only the keys of its cluster.
+const ETCD_USERS: &str = "set -e; etcdctl user add root:root-secret; etcdctl user grant-role root root; etcdctl role add Shop; \
+    etcdctl role grant-permission Shop --prefix=true readwrite /pg/Shop/; etcdctl user add Shop:etcd-secret; \
+    etcdctl user grant-role Shop Shop; etcdctl auth enable";
+
+/// A service of HAProxy, with its port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    /// To the primary's pooler.
+    Writes = 5433,
+    /// To those of the standbys.
+    Reads = 5434,
+    /// To the primary itself.
+    DirectWrites = 5436,
+    /// To the standbys themselves.
+    DirectReads = 5438,
+}
+
+/// Which Patroni, DCS and layout the fleet uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stack {
     /// The newest Patroni with etcd.
     Current,
     /// Debian's Patroni 3.0 with ZooKeeper.
     Debian,
+    /// The newest Patroni with etcd, in the layout of Pigsty.
+    Pigsty,
 }
 
 /// The running fleet.
@@ -36,6 +65,10 @@ pub struct Reference {
     _zookeeper: Option<(Process, Port)>,
     /// The containers.
     pub hosts: Hosts,
+    /// Its software.
+    pub stack: Stack,
+    /// The variables of the scripts, except those of one host.
+    variables: String,
 }
 
 impl Reference {
@@ -43,10 +76,13 @@ impl Reference {
     pub async fn boot(stack: Stack, more: &[&str]) -> Result<Reference> {
         let hosts = Hosts::boot(&[&MEMBERS, more].concat()).await?;
         let each = |format: &dyn Fn(&Machine) -> String| Vec::from_iter(hosts.machines.iter().map(format));
-        let (zookeeper, dcs, patroni) = if stack == Stack::Current {
+        let (zookeeper, dcs, patroni) = if stack != Stack::Debian {
             start_etcd(&hosts, MEMBERS).await?;
-            let dcs =
-                format!("etcd3: {{hosts: '{}'}}", each(&|host| format!("{}:2379", host.address)).join(","));
+            let login = if stack == Stack::Pigsty { ", username: Shop, password: etcd-secret" } else { "" };
+            let dcs = format!(
+                "etcd3: {{hosts: '{}'{login}}}",
+                each(&|host| format!("{}:2379", host.address)).join(",")
+            );
             (None, dcs, hosts.binaries.setting("PGLEAP_PATRONI_BIN").context("run `make setup`")?)
         } else {
             let (address, port) = (
@@ -58,22 +94,74 @@ impl Reference {
         };
         let (tls, members) =
             (RestTls::new()?, each(&|host| format!("{}={}", host.name, host.address)).join(" "));
-        for host in &hosts.machines {
-            tls.bring(host)?;
-            host.ssh(&format!(
-                "NAME={} ADDRESS={} MEMBERS='{members}' DCS={} PATRONI_BIN={patroni} NEW_BIN={} PGBACKREST={} REPOSITORY={SHARED_DISK}\n{}",
-                host.name,
-                host.address,
-                sh(&dcs),
-                hosts.binaries.postgres("18")?.display(),
- hosts.binaries.setting("PGLEAP_NEWEST_PGBACKREST").context("run `make setup-hosts`")?,
-                std::fs::read_to_string(project().join("tests/src/hosts/reference.sh"))?
-            ))?;
+        let variables = format!(
+            "MEMBERS='{members}' DCS={} PATRONI_BIN={patroni} NEW_BIN={} PGBACKREST={} REPOSITORY={SHARED_DISK} PASSWORD={}",
+            sh(&dcs),
+            hosts.binaries.postgres("18")?.display(),
+            hosts.binaries.setting("PGLEAP_NEWEST_PGBACKREST").context("run `make setup-hosts`")?,
+            sh(PASSWORD)
+        );
+        let fleet = Reference { _zookeeper: zookeeper, hosts, stack, variables };
+        fleet.hosts.machines.iter().try_for_each(|host| tls.bring(host))?;
+        fleet.on_all(PROGRAMS)?;
+        if stack == Stack::Pigsty {
+            let first = fleet.hosts.machine("db1");
+            first.ssh(&format!("export ETCDCTL_ENDPOINTS=http://{}:2379; {ETCD_USERS}", first.address))?;
+            fleet.on_all(&format!("MAJOR=15\n{}{}", script("pigsty_paths.sh")?, script("pigsty.sh")?))?;
+        } else {
+            fleet.on_all(&script("reference.sh")?)?;
         }
-        let fleet = Reference { _zookeeper: zookeeper, hosts };
         fleet.write_programs()?;
         let made = fleet.fill().await;
         fleet.explain(made).map(|()| fleet)
+    }
+
+    fn on_all(&self, script: &str) -> Result<()> {
+        let run = |host: &Machine| {
+            host.ssh(&format!("NAME={} ADDRESS={} {}\n{script}", host.name, host.address, self.variables))
+        };
+        self.hosts.machines.iter().try_for_each(|host| run(host).map(drop))
+    }
+
+    /// Adds direct services, exporters and scheduled backups, which Pigsty's layout has from the start.
+    pub async fn surround(&self) -> Result<()> {
+        if self.stack != Stack::Pigsty {
+            self.on_all(&script("surroundings.sh")?)?;
+        }
+        self.sql("db1", "postgres", "CREATE DATABASE etl OWNER app")?;
+        let config = self.service(Service::DirectWrites);
+        let writer = eventually("the direct service", STAGE_TIMEOUT, async || {
+            let session = connect(&config).await?;
+            session.batch_execute("SELECT txid_current()").await?;
+            Ok(Some(session))
+        });
+        ledger::create(&writer.await?, None).await
+    }
+
+    /// Does what Pigsty's next run would do with `pg_version: 18`.
+    pub fn rerun_installer(&self) -> Result<()> {
+        let rules = "echo '# From the installer.' >>/pg/data/pg_hba.conf; test $(cat /pg/data/PG_VERSION) = 18; test -f /pg/cert/rest.key";
+        self.on_all(&format!("MAJOR=18\n{}{rules}; runuser -u postgres -- /usr/pgsql/bin/pg_ctl -D /pg/data reload; systemctl reload patroni", script("pigsty_paths.sh")?))
+    }
+
+    /// Runs the scheduled backup now.
+    pub fn back_up(&self, host: &str) -> Result<()> {
+        let job = if self.stack == Stack::Pigsty {
+            "cd /; runuser -u postgres -- /pg/bin/pg-backup full"
+        } else {
+            "systemctl start backup"
+        };
+        self.hosts.machine(host).ssh(job).map(drop)
+    }
+
+    /// Patroni's scope, and pgBackRest's stanza.
+    pub fn scope(&self) -> &'static str {
+        if self.stack == Stack::Pigsty { "Shop" } else { "shop" }
+    }
+
+    /// What `pg_ctl -D` needs for the old cluster.
+    pub fn old_data_dir(&self) -> &'static str {
+        if self.stack == Stack::Pigsty { "/pg/data" } else { "/var/lib/postgresql/15/main" }
     }
 
     async fn fill(&self) -> Result<()> {
@@ -83,20 +171,28 @@ impl Reference {
         let edit = "patronictl edit-config --force -s synchronous_mode=true -p work_mem=16MB";
         eventually("the first member", STAGE_TIMEOUT, async || first.ssh(edit).map(Some)).await?;
         let roles = format!(
-            "CREATE ROLE {APP} LOGIN PASSWORD {}; CREATE ROLE pgbouncer LOGIN PASSWORD 'forgotten'",
+            "CREATE ROLE {APP} LOGIN PASSWORD {}; CREATE ROLE pgbouncer LOGIN PASSWORD 'forgotten'; \
+             CREATE ROLE monitor LOGIN PASSWORD 'monitor-secret' IN ROLE pg_monitor",
             literal(PASSWORD)
         );
-        for (database, sql) in [
-            ("postgres", roles.as_str()),
-            ("postgres", "CREATE DATABASE shop OWNER app"),
-            ("postgres", AUTH_FUNCTION),
-            ("shop", AUTH_FUNCTION),
-        ] {
-            self.sql("db1", database, sql)?;
+        self.sql("db1", "postgres", &roles)?;
+        if self.stack == Stack::Pigsty {
+            first.ssh("cat /pg/conf/pg_hba.conf >/pg/data/pg_hba.conf")?;
+            self.sql("db1", "template1", &format!("{}SELECT pg_reload_conf()", script("pigsty.sql")?))?;
+        } else {
+            self.sql("db1", "postgres", AUTH_FUNCTION)?;
         }
-        first.ssh("runuser -u postgres -- pgbackrest --stanza=shop stanza-create")?;
+        self.sql("db1", "postgres", "CREATE DATABASE shop OWNER app")?;
+        self.sql("db1", "shop", AUTH_FUNCTION)?;
+        let stanza =
+            format!("runuser -u postgres -- pgbackrest --stanza={} --no-online stanza-create", self.scope());
+        first.ssh(&stanza)?;
         for host in &self.hosts.machines {
             host.ssh("systemctl enable -q --now patroni")?;
+        }
+        for host in self.hosts.machines.iter().skip(1).filter(|_| self.stack == Stack::Pigsty) {
+            let create = format!("test -e /pg/data/standby.signal && {stanza}");
+            eventually("a standby's stanza", STAGE_TIMEOUT, async || host.ssh(&create).map(Some)).await?;
         }
         self.reaches(15, true).await?;
         ledger::create(&connect(&self.config(false)).await?, None).await
@@ -157,20 +253,22 @@ impl Reference {
 
     /// Runs SQL as the superuser, on the server with the usual port.
     pub fn sql(&self, host: &str, database: &str, sql: &str) -> Result<String> {
-        self.hosts
-            .machine(host)
-            .ssh(&format!("/usr/lib/postgresql/15/bin/psql -U postgres -XAtq -d {database} -c {}", sh(sql)))
+        self.hosts.machine(host).ssh(&format!(
+            "cd /; runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -XAtq -d {database} -c {}",
+            sh(sql)
+        ))
     }
 
     /// How the application connects through HAProxy to the standbys, or to the primary.
     pub fn config(&self, reads: bool) -> Config {
+        self.service(if reads { Service::Reads } else { Service::Writes })
+    }
+
+    /// How a client connects to the first host's HAProxy. Direct writers have a database of their own.
+    pub fn service(&self, service: Service) -> Config {
         let mut config = Config::new();
-        config
-            .host(&self.hosts.machines[0].address)
-            .port(5433 + u16::from(reads))
-            .user(APP)
-            .password(PASSWORD)
-            .dbname("shop");
+        config.host(&self.hosts.machines[0].address).port(service as u16).user(APP).password(PASSWORD);
+        config.dbname(if service == Service::DirectWrites { "etl" } else { "shop" });
         config
     }
 
@@ -205,14 +303,21 @@ impl Reference {
     pub async fn reaches(&self, major: i32, has_standby: bool) -> Result<()> {
         eventually("clients to reach the right nodes", STAGE_TIMEOUT / 2, async || {
             for reads in [false, true].repeat(3) {
-                let sql = "SELECT current_setting('server_version_num')::int / 10000, pg_is_in_recovery()";
-                let rows = connect(&self.config(reads)).await?.query_typed(sql, &[]).await?;
-                let found: (i32, bool) = (rows[0].get(0), rows[0].get(1));
-                ensure!(found == (major, reads && has_standby), "reads: {reads}, found {found:?}");
+                let found = self.reached(if reads { Service::Reads } else { Service::Writes }).await?;
+                // Pigsty's readers may use the primary too.
+                let is_right = found.1 == (reads && has_standby) || reads && self.stack == Stack::Pigsty;
+                ensure!(found.0 == major && is_right, "reads: {reads}, found {found:?}");
             }
             Ok(Some(()))
         })
         .await
+    }
+
+    /// The version that a new client reaches, and whether that is a standby.
+    pub async fn reached(&self, service: Service) -> Result<(i32, bool)> {
+        let sql = "SELECT current_setting('server_version_num')::int / 10000, pg_is_in_recovery()";
+        let rows = connect(&self.service(service)).await?.query_typed(sql, &[]).await?;
+        Ok((rows[0].get(0), rows[0].get(1)))
     }
 
     /// Keeps the logs of the hosts if there is an error.
@@ -226,11 +331,15 @@ impl Reference {
             .join(self.hosts.directory.path().file_name().unwrap_or_default());
         std::fs::create_dir_all(&directory)?;
         for host in &self.hosts.machines {
-            let logs = host.ssh("journalctl --no-pager -o short-precise; tail -n 300 $(find /var/log/postgresql -name '*.log') </dev/null");
+            let logs = host.ssh("journalctl --no-pager -o short-precise; tail -n 300 $(find /var/log/postgresql /data/postgres/*/log/ -name '*.log' -o -name '*.csv') </dev/null");
             std::fs::write(directory.join(&host.name), logs.unwrap_or_default())?;
         }
         Err(error.context(format!("the logs are in {}", directory.display())))
     }
+}
+
+fn script(name: &str) -> Result<String> {
+    Ok(std::fs::read_to_string(project().join("tests/src/hosts").join(name))?)
 }
 
 fn project() -> PathBuf {

@@ -1,12 +1,7 @@
 # Sets up one member of the reference fleet as the common installers do: HAProxy checks Patroni, and leads to a PgBouncer
 # on the member's socket, whose auth_user has no password file. It uses Debian's layout, TLS, SCRAM and pgBackRest.
-# Variables: NAME, ADDRESS, MEMBERS (NAME=ADDRESS ...), DCS (a line of YAML), PATRONI_BIN, NEW_BIN, PGBACKREST, REPOSITORY.
+# Variables: NAME, ADDRESS, MEMBERS (NAME=ADDRESS ...), DCS (a line of YAML), PATRONI_BIN, REPOSITORY.
 set -eu
-ln -s "${NEW_BIN%/*}" /usr/lib/postgresql/18
-ln -s --backup --suffix=.debian "$PGBACKREST" /usr/bin/pgbackrest
-ln -s "$PATRONI_BIN/patronictl" /usr/local/bin/patronictl
-echo PATRONICTL_CONFIG_FILE=/etc/patroni/patroni.yml >>/etc/environment
-
 pg_createcluster --start-conf=manual 15 main -- --no-sync >/dev/null
 rm -r /var/lib/postgresql/15/main
 cat >/etc/postgresql/15/main/pg_hba.conf <<END
@@ -120,7 +115,7 @@ END
 cat >/etc/pgbackrest.conf <<END
 [global]
 repo1-path=$REPOSITORY
-repo1-retention-full=4
+repo1-retention-full=2
 repo1-bundle=y
 compress-type=lz4
 start-fast=y

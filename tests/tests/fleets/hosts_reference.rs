@@ -1,11 +1,13 @@
 //! The README's commands for a Patroni cluster, on the reference fleet, under load through HAProxy. Afterwards only the
 //! version has changed.
 
+mod window;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use pgleap_tests::harness::{connect, eventually, skip};
-use pgleap_tests::hosts::reference::{MEMBERS, Reference, Stack};
+use pgleap_tests::hosts::reference::{MEMBERS, Reference, Service, Stack};
 use pgleap_tests::hosts::{STAGE_TIMEOUT, impossible};
 use pgleap_tests::ledger::{self, Ledger};
 
@@ -17,7 +19,12 @@ const NEW: &str = "patronictl -c /etc/pgleap/new/patroni.yml";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn current_patroni_with_etcd() -> Result<()> {
-    upgrade(Stack::Current, Way::SideBySide).await
+    upgrade(Stack::Current, Way::Window).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn patroni_in_pigstys_layout() -> Result<()> {
+    upgrade(Stack::Pigsty, Way::Window).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,6 +63,7 @@ enum Way {
     LostStandbys,
     VirtualAddress,
     SideBySide,
+    Window,
     Borrow,
     NewHosts,
 }
@@ -68,6 +76,7 @@ async fn upgrade(stack: Stack, way: Way) -> Result<()> {
     let (more, members): (&[_], &[_]) =
         if way == Way::NewHosts { (&["db4"], &["db3", "db4"]) } else { (&[], &MEMBERS) };
     let fleet = &Reference::boot(stack, more).await?;
+    fleet.explain(fleet.surround().await)?;
     fleet.explain(Journey { fleet, way, members, load: fleet.load(10.0).await? }.run().await)
 }
 
@@ -312,7 +321,7 @@ impl Journey<'_> {
             let refused = self.fleet.run(line).await;
             ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{refused:?}");
         }
-        self.finish(&format!("{finish} --accept loss:redundancy")).await
+        self.finish(&format!("{finish} --accept loss:redundancy")).await.map(drop)
     }
 
     async fn new_hosts(&self, [prepare, switchover, finish, _]: [&str; 4]) -> Result<()> {
@@ -332,27 +341,26 @@ impl Journey<'_> {
     }
 
     /// Prints for how long new connections have failed.
-    async fn finish(&self, line: &str) -> Result<()> {
-        let probe = async |reads| -> Result<String> {
+    async fn finish(&self, line: &str) -> Result<String> {
+        let probe = async |service| -> Result<String> {
             loop {
                 let since = Instant::now();
-                let query = async || {
-                    Ok(Some(connect(&self.fleet.config(reads)).await?.batch_execute("SELECT").await?))
-                };
+                let query = async || self.fleet.reached(service).await.map(Some);
                 eventually("a new connection", STAGE_TIMEOUT, query).await?;
                 if since.elapsed() > PROBE_INTERVAL * 2 {
-                    println!("reads: {reads}, a new connection took {:.1?}", since.elapsed());
+                    println!("{service:?}: a new connection took {:.1?}", since.elapsed());
                 }
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
         };
         let printed = tokio::select! {
             printed = self.command(line, 18) => printed,
-            failed = probe(true) => failed,
-            failed = probe(false) => failed,
+            failed = probe(Service::Reads) => failed,
+            failed = probe(Service::Writes) => failed,
+            failed = probe(Service::DirectReads) => failed,
+            failed = probe(Service::DirectWrites) => failed,
         };
-        println!("{}", printed?);
-        Ok(())
+        printed.inspect(|printed| println!("{printed}"))
     }
 
     async fn run(self) -> Result<()> {
@@ -370,6 +378,7 @@ impl Journey<'_> {
             Way::LostLeader => self.lost_leader(commands).await?,
             Way::LostStandbys => self.lost_standbys(commands).await?,
             Way::SideBySide => self.side_by_side(commands).await?,
+            Way::Window => self.window(commands).await?,
             Way::VirtualAddress => self.virtual_address(commands).await?,
             Way::Borrow => self.borrow(commands).await?,
             Way::NewHosts => self.new_hosts(commands).await?,
@@ -379,10 +388,18 @@ impl Journey<'_> {
 
         let after = self.configuration()?.replace("/18/", "/15/");
         ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-        let standby = self.member(OLD, "Replica").or_else(|_| self.member(OLD, "Sync Standby"))?;
-        self.command(&format!("ssh db3 {OLD} reinit --force --wait shop {standby}"), 18).await?;
+        if fleet.stack == Stack::Pigsty {
+            fleet.rerun_installer()?;
+        }
+        let (scope, standby) =
+            (fleet.scope(), self.member(OLD, "Replica").or_else(|_| self.member(OLD, "Sync Standby"))?);
+        self.command(&format!("ssh db3 {OLD} reinit --force --wait {scope} {standby}"), 18).await?;
         self.fail_over(OLD, 18).await?;
         let leader = self.member(OLD, "Leader")?;
+        if self.way == Way::Window {
+            self.old_backups_expire(&leader)?;
+            self.command("true", 18).await?;
+        }
         let record = self.load.stop().await?;
         let summary = "SELECT count(*), sum(counter) FROM load.ledger";
         let rows = fleet.sql(&leader, "shop", summary)?;
@@ -394,13 +411,13 @@ impl Journey<'_> {
         }
         ledger::verify(&record, |_| fleet.config(false)).await?.require("the new cluster")?;
 
-        // The backup is from before the first switchover.
+        // Except after a window, the backup is from before the first switchover.
         let host = fleet.hosts.machine(&leader);
-        host.ssh(
-            "cd /; runuser -u postgres -- sh -ec 'pgbackrest --stanza=shop check; mkdir -m 700 /tmp/r; cd /tmp/r; \
-             pgbackrest --stanza=shop --pg1-path=/tmp/r restore; echo local all all trust >pg_hba.conf; echo hot_standby=off >postgresql.conf; \
+        host.ssh(&format!(
+            "cd /; runuser -u postgres -- sh -ec 'pgbackrest --stanza={scope} check; mkdir -m 700 /tmp/r; cd /tmp/r; \
+             pgbackrest --stanza={scope} --pg1-path=/tmp/r restore; echo local all all trust >pg_hba.conf; echo hot_standby=off >postgresql.conf; \
              /usr/lib/postgresql/18/bin/pg_ctl -D . -l /var/log/postgresql/restore.log -o \"-p 7000\" start'",
-        )?;
+        ))?;
         let query = format!("/usr/lib/postgresql/15/bin/psql -p 7000 -U postgres -XAt shop -c '{summary}'");
         let restored = eventually("the restore", STAGE_TIMEOUT, async || host.ssh(&query).map(Some)).await?;
         ensure!(restored == rows, "restored {restored} instead of {rows}");
@@ -441,10 +458,10 @@ impl Journey<'_> {
     /// have saved rows, which have to stay.
     fn configuration(&self) -> Result<String> {
         let files = "cat /etc/patroni/patroni.yml /etc/systemd/system/patroni.service; sha256sum /etc/haproxy/*.cfg /etc/pgbouncer/*; \
-            data=$(sed -n 's/ *data_dir: //p' /etc/patroni/patroni.yml); etc=/etc${data#/var/lib}; grep . $etc/pg_hba.conf; \
+            data=$(sed -n 's/ *data_dir: //p' /etc/patroni/patroni.yml); etc=$(sed -n 's/ *config_dir: //p' /etc/patroni/patroni.yml); grep . $etc/pg_hba.conf; \
             grep -o '[a-z-]*[.]service' /proc/$(head -n 1 $data/postmaster.pid)/cgroup | head -n 1; \
             grep -ls -e 'pgleap fence' -e pgleap.pinned $etc/* $data/*; find /var/lib/pgleap -path '*/agent/saved' -prune -o '(' ! -type d -o -empty ')' -print; \
-            ls -d /etc/pgleap /usr/bin/pgleap* /etc/systemd/system/pgleap*; systemctl is-active confd";
+            find /etc/pgleap /usr/bin /etc/systemd/system /etc/cron.d -name '*pgleap*'; systemctl is-active confd prometheus-postgres-exporter";
         let mut all = self
             .members
             .iter()
@@ -463,6 +480,18 @@ impl Journey<'_> {
         let (started, failed) = (Instant::now(), self.load.failed());
         let printed = self.fleet.run(line).await?;
         self.fleet.reaches(major, self.way != Way::Borrow || !line.starts_with("pgleap switchover")).await?;
+        // A borrowed member has no standby, so the direct readers stay on those of the old cluster.
+        let readers =
+            if self.way == Way::Borrow && line.starts_with("pgleap switchover") { 15 } else { major };
+        eventually("direct clients to reach the right nodes", STAGE_TIMEOUT / 2, async || {
+            let found = [
+                self.fleet.reached(Service::DirectWrites).await?,
+                self.fleet.reached(Service::DirectReads).await?,
+            ];
+            ensure!(found == [(major, false), (readers, true)], "{found:?}");
+            Ok(Some(()))
+        })
+        .await?;
         let before = self.load.acknowledged();
         eventually("commits", STAGE_TIMEOUT, async || {
             Ok((self.load.acknowledged() > before + 20).then_some(()))
