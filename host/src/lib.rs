@@ -6,6 +6,7 @@ pub mod fence;
 pub mod installation;
 pub mod patroni;
 pub mod pg;
+pub mod pgbackrest;
 pub mod pooler;
 pub mod service;
 pub mod state;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use pgleap_host::installation::backups::PgBackRest;
 use pgleap_host::installation::{haproxy, leftovers};
 use pgleap_host::patroni::Daemon;
+use pgleap_host::pgbackrest::PgBackRest;
 use pgleap_host::pooler::Installed;
 use pgleap_postgres::sql::{self, Session};
 use pgleap_proto::agent::member_query::Extent;

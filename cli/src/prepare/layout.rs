@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use pgleap_core::patroni::SameHosts;
-use pgleap_host::installation::links::{Links, is_same};
+use pgleap_host::patroni::links::{Links, is_same};
 
 /// Derives the new version's paths from the old one's.
 #[derive(Debug, Clone, Copy)]

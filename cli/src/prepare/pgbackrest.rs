@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use pgleap_host::installation::links::{Links, through};
+use pgleap_host::patroni::links::{Links, through};
 use pgleap_host::patroni::takeover_files::section_of;
 use pgleap_proto::node::Node;
 use pgleap_system::config::IniOption;

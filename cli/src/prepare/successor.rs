@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pgleap_common::patroni::Config;
-use pgleap_host::installation::links::{Links, through};
+use pgleap_host::patroni::links::{Links, through};
 use pgleap_host::patroni::takeover_files::{member_file, replaced};
 use pgleap_proto::node::Node;
 use pgleap_system::config::TakeoverConfig;

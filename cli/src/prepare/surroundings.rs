@@ -26,7 +26,7 @@ const IS_HARMLESS: &str = "SELECT NOT rolsuper AND NOT rolcreaterole AND pg_has_
       AND NOT EXISTS (SELECT FROM pg_roles a, pg_class c WHERE pg_has_role(r.oid, a.oid, 'MEMBER') \
         AND c.relkind IN ('r', 'p', 'v') AND c.relpersistence <> 't' \
         AND (has_any_column_privilege(a.oid, c.oid, 'INSERT, UPDATE') OR has_table_privilege(a.oid, c.oid, 'DELETE, TRUNCATE')) \
-        AND NOT has_table_privilege('pg_monitor', c.oid, 'INSERT, UPDATE, DELETE')) \
+        AND NOT has_table_privilege('pg_monitor', c.oid, 'DELETE, INSERT, UPDATE')) \
     FROM pg_roles r WHERE rolname = $1";
 
 /// What only root can find out.

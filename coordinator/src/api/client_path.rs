@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use jiff::Timestamp;
 use pgleap_common::pg_version::PgVersion;
 use pgleap_common::quote::sh;
 use pgleap_core::fleet::{ServiceSpec, parse_cached};
@@ -20,6 +21,8 @@ use crate::driver::TrafficNow;
 use crate::explain::no_response;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// The agents have this long after a switchover to move HAProxy's direct services.
+const FOLLOW_TIME: Duration = Duration::from_secs(4);
 /// SQLSTATEs of a login.
 const NO_RESPONSE: &str = "08001";
 const TOO_MANY_CONNECTIONS: &str = "53300";
@@ -61,6 +64,19 @@ impl Api {
 
     /// The services of the fleet file at which a login fails, or reaches the wrong server.
     pub(super) async fn try_services(&self, operation: &Operation) -> Vec<FollowerProblem> {
+        let until =
+            operation.traffic.last.as_ref().filter(|last| last.decided).map(|last| last.at + FOLLOW_TIME);
+        loop {
+            let may_repeat = until.is_some_and(|until| Timestamp::now() < until);
+            let problems = self.try_services_once(operation).await;
+            if problems.is_empty() || !may_repeat {
+                return problems;
+            }
+            tokio::time::sleep(FOLLOW_TIME / 10).await;
+        }
+    }
+
+    async fn try_services_once(&self, operation: &Operation) -> Vec<FollowerProblem> {
         let fleet = self.raft.latest().state.fleet.as_ref().and_then(|fleet| parse_cached(&fleet.toml).ok());
         let Some(cluster) = fleet.as_ref().and_then(|fleet| fleet.cluster(&operation.plan.cluster)) else {
             return Vec::new();
@@ -78,7 +94,10 @@ impl Api {
                 // A declared balancer may send readers to either cluster.
                 Ok(Some(found)) => fault(&found, writes, (writes || cluster.balancers.is_empty()).then_some(major))?,
                 Ok(None) => format!("could not be tried on host {}: the agent returned no result", at.host),
-                Err(error) => format!("could not be tried on host {}: {error}", at.host),
+                Err(error) => {
+                    let message = format!("a new connection to {address} port {port} could not be tried on host {}: {error}", at.host);
+                    return Some(problem(message, "Check pgleap-agent there. HAProxy's direct services follow the writes only while it runs.".to_owned()));
+                }
             };
             let hint = "Check the load balancer, its health checks and the poolers behind it. After a switchover, you can roll back.";
             Some(problem(format!("a new connection to {address} port {port} {reason}"), hint.to_owned()))

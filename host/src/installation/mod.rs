@@ -7,14 +7,11 @@
 //! | `services.rs`, `haproxy.rs` | decide and make the changes of HAProxy's servers |
 //! | `relay.rs` | passes only these changes to HAProxy's socket, which belongs to root |
 //! | `exporters.rs` | restarts the exporters with another port |
-//! | `backups.rs` | reads pgBackRest's repository |
-//! | `links.rs`, `leftovers.rs` | move the links of the installer's layout, and find what still leads to the old cluster |
+//! | `leftovers.rs` | finds what still leads to the old cluster |
 
-pub mod backups;
 pub mod exporters;
 pub mod haproxy;
 pub mod leftovers;
-pub mod links;
 mod members;
 pub mod relay;
 mod services;

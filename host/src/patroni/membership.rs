@@ -16,8 +16,8 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 use serde_json::Value;
 
+use super::links::is_same;
 use super::{Daemon, check_scope, open, rest};
-use crate::installation::links::is_same;
 use crate::pg::ctl::{self, StopMode};
 use crate::pg::{data_dir, standby};
 

@@ -10,6 +10,7 @@ mod daemon;
 pub mod dynamic;
 mod hba;
 pub mod keys;
+pub mod links;
 pub mod member;
 mod membership;
 mod port;
@@ -32,7 +33,7 @@ use pgleap_system::error::{Code, Result, StepError, WithContext};
 use pgleap_system::wait::Wait;
 use serde_json::{Value, json};
 
-use crate::installation::links::is_same;
+use self::links::is_same;
 
 pub use daemon::{Daemon, MemberView, Role, to_come};
 pub use hba::{Source, disowned, is_written_by_patroni, lies, source};

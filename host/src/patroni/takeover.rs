@@ -17,13 +17,13 @@ use pgleap_system::wait::Wait;
 use serde_json::{Value, json};
 
 use super::daemon::DYNAMIC_CONFIG_CACHE;
+use super::links;
 use super::membership::{disabled, is_on, is_primary, rename};
 use super::port::HeldPort;
 use super::takeover_files::{lost_edit, member_file, set_options};
 use super::{Daemon, keys, rest, takeover_pin as pin};
-use crate::installation::backups::PgBackRest;
-use crate::installation::links;
 use crate::pg::ctl::{self, ServerState};
+use crate::pgbackrest::PgBackRest;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Instead, on a host that reaches no other member. Its Patroni waits for the DCS.

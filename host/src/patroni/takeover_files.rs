@@ -10,9 +10,9 @@ use pgleap_system::durable;
 use pgleap_system::error::{Code, Result, StepError, WithContext};
 use serde_json::Value;
 
+use super::links::through;
 use super::port::with_port;
 use super::validator::port;
-use crate::installation::links::through;
 
 /// Replaces each key where it is not part of a longer name. The longest key wins.
 pub fn replaced(mut text: &str, pairs: &BTreeMap<String, String>) -> String {

@@ -81,7 +81,8 @@ pub(super) const IN_DATABASE: [Query; 27] = [
   CASE c.relkind WHEN 'p' THEN 'PARTITION BY ' || @partkeydef(c.oid) END,
   CASE WHEN @relispartition(c) THEN 'PARTITION OF ' ELSE 'INHERITS ' END || i.parents,
   pg_get_expr(@relpartbound(c), c.oid),
-  (SELECT 'SERVER ' || s.srvname || ' OPTIONS (' || array_to_string(ARRAY(SELECT o FROM unnest(f.ftoptions) o ORDER BY o COLLATE \"C\"), ', ') || ')'
+  (SELECT 'SERVER ' || s.srvname || ' OPTIONS ('
+     || array_to_string(ARRAY(SELECT o FROM unnest(f.ftoptions) o ORDER BY o COLLATE \"C\"), ', ') || ')'
    FROM pg_foreign_table f JOIN pg_foreign_server s ON s.oid = f.ftserver WHERE f.ftrelid = c.oid),
   'WITH (' || array_to_string(c.reloptions, ', ') || ')',
   nullif(concat_ws(', ', CASE WHEN c.relrowsecurity THEN 'ENABLE ROW LEVEL SECURITY' END,
@@ -387,7 +388,8 @@ WHERE NOT EXISTS (SELECT FROM e WHERE e.classid = 'pg_ts_dict'::regclass AND e.o
         what: "foreign servers",
         aspects: &["definition"],
         sql: "SELECT 'server', '', s.srvname::text, '', '', '',
-  'FOREIGN DATA WRAPPER ' || w.fdwname || ' OPTIONS (' || array_to_string(ARRAY(SELECT o FROM unnest(s.srvoptions) o ORDER BY o COLLATE \"C\"), ', ') || ')'
+  'FOREIGN DATA WRAPPER ' || w.fdwname || ' OPTIONS ('
+    || array_to_string(ARRAY(SELECT o FROM unnest(s.srvoptions) o ORDER BY o COLLATE \"C\"), ', ') || ')'
 FROM pg_foreign_server s JOIN pg_foreign_data_wrapper w ON w.oid = s.srvfdw
 UNION ALL SELECT 'user mapping', '', CASE m.umuser WHEN 0 THEN 'public' ELSE pg_get_userbyid(m.umuser) END, \
 ' SERVER ' || s.srvname, '', '', ''

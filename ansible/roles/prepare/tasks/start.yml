@@ -83,7 +83,10 @@
 
 - name: Show its result
   ansible.builtin.debug:
-    msg: "{{ prepare_started.stdout_lines + prepare_started.stderr_lines }}"
+    msg: "{{ (prepare_started.stderr_lines + prepare_started.stdout_lines) | reject('search', 'next:? +pgleap start') | list + [prepare_next] }}"
+  vars:
+    prepare_next: >-
+      {{ 'Run this playbook again after a fix.' if prepare_started.rc != 0 else 'To start, run this playbook without prepare_rehearse.' }}
   run_once: true
   failed_when: prepare_started.rc != 0
   when: prepare_rehearse | bool or prepare_started.rc != 0

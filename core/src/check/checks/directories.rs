@@ -107,7 +107,7 @@ fn unusable(subject: &str, directory: &DirectoryFacts) -> Option<Problem> {
     if !directory.writable {
         return problem(
             "the agent's user cannot write there",
-            "Make the agent's user the owner of the directory or of its nearest existing parent.",
+            "Create the directory if it is missing, and make the agent's user its owner. Or choose another one.",
         );
     }
     None
