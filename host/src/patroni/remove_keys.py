@@ -5,7 +5,7 @@ Arguments: Patroni's file, the name of the nested namespace, and "remove". Witho
 
 import sys
 
-import yaml  # type: ignore[import-untyped]
+import yaml
 from patroni.dcs import get_dcs
 
 

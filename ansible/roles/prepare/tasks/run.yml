@@ -37,13 +37,13 @@
 
 # One at a time, because the members may share a repository.
 - name: Create pgBackRest's stanza on each member
-  ansible.builtin.shell:
+  ansible.builtin.shell: # noqa: command-instead-of-shell
     cmd: "{{ prepare_backup_script }} --stanza-only"
     removes: /etc/pgleap/new/backup
   throttle: 1
 
 - name: Back up the new cluster
-  ansible.builtin.shell:
+  ansible.builtin.shell: # noqa: command-instead-of-shell
     cmd: "{{ prepare_backup_script }}"
     removes: /etc/pgleap/new/backup
   when: prepare_backup | bool
