@@ -21,7 +21,7 @@ use super::membership::{is_on, is_primary};
 use super::takeover::{OWN_PAUSE, cached, new_member};
 use super::takeover_pin::{self as pin, Receivers, Remedy, Upstream};
 use crate::pg::ctl::{self, ServerState, StopMode};
-use crate::pg::standby;
+use crate::pg::{standby, startup};
 use crate::state::events;
 use crate::state::records::Record;
 use crate::task::{Scope, Task, table};
@@ -117,6 +117,7 @@ impl Running {
         if ctl::state(&node).await? == ServerState::Stopped {
             return Ok(None);
         }
+        let node = Node { port: startup::port(&node).unwrap_or(node.port), ..node };
         let address = required(&old.patroni, "patroni")?.clone();
         Ok(Some(Running { dynamic: cached(&node)?, node, address, members: old_members }))
     }

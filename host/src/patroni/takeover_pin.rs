@@ -4,6 +4,7 @@
 //! may be Barman's. The pin is in `postgresql.auto.conf`, which overrides Patroni's file.
 
 use std::path::Path;
+use std::time::Duration;
 
 use pgleap_common::patroni::Cluster;
 use pgleap_common::synchronous;
@@ -21,6 +22,12 @@ pub(super) const KEY: &str = "pgleap_synchronous";
 const NAMES: &str = "synchronous_standby_names";
 /// Distinguishes the pin from a setting of the operator, also in a copy of the data directory.
 const MARKER: &str = "pgleap.pinned_standbys";
+/// After a restart, commits wait up to 15 s for a standby. Patroni then gets a minute to name one in its own file.
+const IS_NEEDED: &str = "SELECT NOT pg_is_in_recovery() AND now() - pg_postmaster_start_time() < CASE \
+      WHEN NOT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')) THEN interval '15 s' \
+      WHEN NOT EXISTS (SELECT FROM pg_file_settings WHERE name = 'synchronous_standby_names' \
+        AND sourcefile LIKE '%/postgresql.conf' AND setting !~ '^$|[*]') THEN '1 min' ELSE '0' END";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The value of [`KEY`] that requests the pin.
 pub(super) fn request(cluster: &Cluster) -> Value {
@@ -53,9 +60,30 @@ pub(super) fn is_pinned(node: &Node) -> Result<bool> {
     has_setting(node, MARKER)
 }
 
-/// Removes the pin, if there is one, from the next reload on.
-pub fn unpin(node: &Node) -> Result<()> {
-    if is_pinned(node)? { write(node, None) } else { Ok(()) }
+/// Patroni has a restarted leader commit alone until a standby has found its new port. So a pin that works stays for the restart.
+pub async fn before_restart(node: &Node) -> Result<()> {
+    if !is_pinned(node)? {
+        return Ok(());
+    }
+    let receivers = async { Receivers::read(&sql::connect_any(node).await?).await }.await;
+    if receivers.is_ok_and(|all| !all.names_no_member() && !all.are_too_few()) {
+        Ok(())
+    } else {
+        write(node, None)
+    }
+}
+
+/// Removes the pin of a restarted server, once that leaves no commit without a standby that it could have had.
+pub async fn release(node: &Node) -> Result<()> {
+    if !is_pinned(node)? {
+        return Ok(());
+    }
+    let session = sql::connect_any(node).await?;
+    let context = || "could not read the synchronous standbys";
+    while session.query_one(IS_NEEDED, &[]).await.with_context(context)?.get(0) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    apply(node, None).await
 }
 
 fn write(node: &Node, names: Option<&str>) -> Result<()> {
@@ -190,15 +218,15 @@ mod tests {
         }
     }
 
-    #[test]
-    fn operators_setting_is_not_removed() {
+    #[tokio::test]
+    async fn operators_setting_is_not_removed() {
         let directory = tempfile::tempdir().unwrap();
         let node = Node { data_dir: directory.path().display().to_string(), ..Node::default() };
         auto_conf::edit(directory.path(), &[(NAMES, Some("mine"))]).unwrap();
-        unpin(&node).unwrap();
+        before_restart(&node).await.unwrap();
         assert!(has_setting(&node, NAMES).unwrap());
         write(&node, Some("b")).unwrap();
-        unpin(&node).unwrap();
+        before_restart(&node).await.unwrap();
         assert!(!has_setting(&node, NAMES).unwrap() && !is_pinned(&node).unwrap());
     }
 }

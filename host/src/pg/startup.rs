@@ -14,6 +14,7 @@ use pgleap_system::wait::Wait;
 
 /// The line of `postmaster.pid` with the server's status (pidfile.h, `LOCK_FILE_LINE_PM_STATUS`).
 const STATUS_LINE: usize = 7;
+const PORT_LINE: usize = 3;
 /// How long [`connect`] waits without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,6 +42,12 @@ fn activity(node: &Node) -> Option<Vec<String>> {
     let files = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok());
     let files = files.filter(|file| file.is_absolute()).map(|file| file.display().to_string());
     Some(files.chain([process.title()]).collect())
+}
+
+/// The port with which the server was last started, unless it has shut down.
+pub fn port(node: &Node) -> Option<u32> {
+    let text = std::fs::read_to_string(Path::new(&node.data_dir).join("postmaster.pid")).ok()?;
+    text.lines().nth(PORT_LINE)?.parse().ok()
 }
 
 fn starting_postmaster(node: &Node) -> Option<i32> {

@@ -6,6 +6,7 @@ mod window;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use pgleap_tests::harness::postgres::{APP, PASSWORD};
 use pgleap_tests::harness::{connect, eventually, skip};
 use pgleap_tests::hosts::reference::{MEMBERS, Reference, Service, Stack};
 use pgleap_tests::hosts::{STAGE_TIMEOUT, impossible};
@@ -359,8 +360,27 @@ impl Journey<'_> {
             failed = probe(Service::Writes) => failed,
             failed = probe(Service::DirectReads) => failed,
             failed = probe(Service::DirectWrites) => failed,
+            failed = self.commits_stay_synchronous(), if self.way == Way::Window => failed,
         };
         printed.inspect(|printed| println!("{printed}"))
+    }
+
+    /// Watches the old port of the new leader, as a client with its address would. Returns only an error.
+    async fn commits_stay_synchronous(&self) -> Result<String> {
+        let mut config = tokio_postgres::Config::new();
+        let leader = self.fleet.hosts.machine(&self.member(NEW, "Leader")?);
+        config.host(&leader.address).port(5432).user(APP).password(PASSWORD).dbname("shop");
+        let sql = "SELECT WHERE current_setting('server_version_num')::int >= 180000 AND NOT pg_is_in_recovery() \
+            AND current_setting('synchronous_standby_names') = ''";
+        loop {
+            if let Ok(session) = connect(&config).await {
+                while let Ok(rows) = session.execute(sql, &[]).await {
+                    ensure!(rows == 0, "the restarted leader commits without a standby");
+                    tokio::time::sleep(PROBE_INTERVAL / 20).await;
+                }
+            }
+            tokio::time::sleep(PROBE_INTERVAL / 5).await;
+        }
     }
 
     async fn run(self) -> Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use pgleap_host::patroni::{Daemon, takeover_pin};
 use pgleap_host::pg::ctl;
-use pgleap_host::pg::{auto_conf, settings, standby};
+use pgleap_host::pg::{auto_conf, settings, standby, startup};
 use pgleap_host::pooler::restart::Neighbors;
 use pgleap_host::state::records;
 use pgleap_host::upgrade::{config_file, old_layout, one_server};
@@ -35,17 +35,30 @@ async fn wake(cx: &Context, daemon: &Daemon<'_>) {
     }
 }
 
+async fn while_waking(
+    cx: &Context,
+    daemon: &Daemon<'_>,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let waking = async {
+        loop {
+            wake(cx, daemon).await;
+        }
+    };
+    tokio::select! {
+        result = work => result,
+        never = waking => never,
+    }
+}
+
 impl TakePortStep {
     fn moved(&self) -> Result<Node> {
         Ok(Node { port: required(&self.0.old, "old")?.port, ..required(&self.0.node, "node")?.clone() })
     }
 
-    /// The port in the fourth line of the running server's `postmaster.pid`.
     async fn has_port(&self) -> Result<bool> {
         let node = self.moved()?;
-        let text = std::fs::read_to_string(format!("{}/postmaster.pid", node.data_dir)).unwrap_or_default();
-        Ok(text.lines().nth(3) == Some(&node.port.to_string())
-            && ctl::state(&node).await? != ctl::ServerState::Stopped)
+        Ok(startup::port(&node) == Some(node.port) && ctl::state(&node).await? != ctl::ServerState::Stopped)
     }
 
     fn poolers<'a>(&'a self, cx: &'a Context) -> Result<Neighbors<'a>> {
@@ -93,9 +106,7 @@ impl TakePortStep {
             old_layout::adopt(cx, node, old, false).await?;
             daemon.change_port(moved.port).await?;
             checkpoint(node).await;
-            // Patroni has just written its file, with its own choice of synchronous standbys.
-            takeover_pin::unpin(node)?;
-            records::remove::<TakePort>(&cx.config.state_dir, &cx.operation, &node.name)?;
+            takeover_pin::before_restart(node).await?;
             poolers.pause(&moved).await;
             // A synchronous standby first waits for the leader to choose another.
             let (restarted, ()) = tokio::join!(daemon.restart(), wake(cx, &daemon));
@@ -135,6 +146,7 @@ impl Step for TakePortStep {
         cx.confine(&node.data_dir)?;
         let is_done = !old_layout::is_pending(&node)
             && self.serves(true).await.unwrap_or(false)
+            && records::load::<TakePort>(&cx.config.state_dir, &cx.operation, &node.name)?.is_none()
             && self.poolers(cx)?.are_released();
         Ok(if is_done { Probe::Done(Output::default()) } else { Probe::Ready })
     }
@@ -147,16 +159,8 @@ impl Step for TakePortStep {
             }
             self.wait(false).await?;
             let Some(patroni) = &moved.patroni else { return Ok(()) };
-            let daemon = Daemon::of(&cx.config, &moved, patroni)?;
-            let waking = async {
-                loop {
-                    wake(cx, &daemon).await;
-                }
-            };
-            tokio::select! {
-                result = poolers.wait_for_standby(&moved) => result,
-                never = waking => never,
-            }
+            while_waking(cx, &Daemon::of(&cx.config, &moved, patroni)?, poolers.wait_for_standby(&moved))
+                .await
         };
         let restarted = restarted.await;
         let is_unchanged = restarted.is_err() && sql::connect_any(poolers.node).await.is_ok();
@@ -164,7 +168,11 @@ impl Step for TakePortStep {
         restarted?;
         if let Some(patroni) = &moved.patroni {
             // The other standbys have to find the primary's port in the DCS.
-            wake(cx, &Daemon::of(&cx.config, &moved, patroni)?).await;
+            let daemon = Daemon::of(&cx.config, &moved, patroni)?;
+            wake(cx, &daemon).await;
+            while_waking(cx, &daemon, takeover_pin::release(&moved)).await?;
+            // Until now, its guard has kept commits from waiting for a standby that has failed.
+            records::remove::<TakePort>(&cx.config.state_dir, &cx.operation, &moved.name)?;
         }
         self.wait(true).await?;
         poolers.release().await
