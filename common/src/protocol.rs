@@ -18,7 +18,7 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 /// Increase it with every change of the messages between daemons, or of their meaning.
-pub const PROTOCOL: u32 = 8;
+pub const PROTOCOL: u32 = 9;
 
 /// The path of [`greet`]. The gate answers it.
 const GREETING: &str = "/pgleap.Protocol/Greet";

@@ -3,7 +3,7 @@
 use pgleap_common::units::count;
 use pgleap_postgres::ddl;
 use pgleap_postgres::sql::{self, Session, ident};
-use pgleap_postgres::{large_objects, unlogged};
+use pgleap_postgres::{facts, large_objects, unlogged};
 use pgleap_proto::agent::{OnlyCopiesQuery, OnlyCopy};
 use pgleap_proto::handover::{LARGE_OBJECTS, UNLOGGED_TABLES};
 use pgleap_proto::states::LossKind;
@@ -131,8 +131,11 @@ async fn of_database(
 }
 
 async fn has_data(view: &View, database: &str) -> Result<bool> {
-    let row = sql::connect(view.node(), database).await?.query_one(HAS_DATA, &[]).await;
-    Ok(row.with_context(|| "could not list its tables")?.get(0))
+    let session = sql::connect(view.node(), database).await?;
+    if database == "template1" && !facts::empty_tables(&session).await?.is_empty() {
+        return Ok(false);
+    }
+    Ok(session.query_one(HAS_DATA, &[]).await.with_context(|| "could not list its tables")?.get(0))
 }
 
 async fn left_behind(view: &View, session: &Session, database: &SideDatabase) -> Result<Vec<OnlyCopy>> {

@@ -46,7 +46,13 @@ pub(super) fn blockers(
     });
 
     let closed = source.databases.iter().filter(|one| !one.allow_connections && one.name != "template0");
-    let created = check::replicated(source).chain(closed).filter(|database| !is_replicated(database));
+    let altered = source.databases.iter().filter(|one| {
+        let copy = target.and_then(|target| target.databases.iter().find(|copy| copy.name == one.name));
+        (one.tables == 0 || !one.empty_tables.is_empty())
+            && copy.is_some_and(|copy| copy.empty_tables != one.empty_tables)
+    });
+    let created =
+        check::replicated(source).chain(closed).chain(altered).filter(|database| !is_replicated(database));
     let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
     let message = "some databases are not replicated";
     let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
@@ -226,6 +232,25 @@ mod tests {
         let template = DatabaseFacts { is_template: true, ..created.clone() };
         let found = of_databases(vec![created, template], false);
         assert_eq!((summary(&found), found[0].items.len()), (vec![expected(NEW_DATABASES)], 1));
+    }
+
+    #[test]
+    fn template1_without_data_must_have_the_same_tables() {
+        let server = |tables: &[&str]| {
+            let template = DatabaseFacts {
+                name: "template1".into(),
+                allow_connections: true,
+                is_template: true,
+                tables: tables.len() as u64,
+                empty_tables: tables.iter().map(|one| (*one).to_owned()).collect(),
+                ..DatabaseFacts::default()
+            };
+            ServerFacts { databases: vec![template], ..ServerFacts::default() }
+        };
+        let target = server(&["t (a integer)"]);
+        let sources: [&[&str]; 3] = [&["t (a integer)"], &["t (a integer, b text)"], &[]];
+        let found = sources.map(|tables| blockers(&topology(), (&server(tables), Some(&target)), true).len());
+        assert_eq!(found, [0, 1, 1]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub const WARNINGS: &[(&str, &str)] = &[
         "A row that only one encoding or locale accepts stops replication, or prevents the rollback",
     ),
     ("copy-forecast", "The copy may be stopped to protect the disk"),
+    ("databases", "`CREATE DATABASE` fails with a template that is being replicated"),
     (
         "dependents",
         "Other standbys and foreign servers keep pointing to the old cluster, and `finish` refuses until that is changed",

@@ -275,7 +275,10 @@ impl<'a> NewView<'a> {
 
 /// The databases that get a publication, a slot and a subscription: all that accept connections. Templates
 /// get them only if they hold tables, because a logical walsender on `template1` would block `CREATE
-/// DATABASE`.
+/// DATABASE`. For that reason, `template1` also needs data.
 pub fn replicated(server: &ServerFacts) -> impl Iterator<Item = &DatabaseFacts> {
-    server.databases.iter().filter(|db| db.allow_connections && (!db.is_template || db.tables > 0))
+    server
+        .databases
+        .iter()
+        .filter(|db| db.allow_connections && (!db.is_template || db.tables > 0 && db.empty_tables.is_empty()))
 }

@@ -88,6 +88,9 @@ pub(super) async fn fill(
     facts.materialized_views = count(2);
     facts.large_objects = count(3);
     let is_superuser = counts.get(4);
+    if facts.name == "template1" {
+        facts.empty_tables = empty_tables(&session).await?;
+    }
     let unlogged = session
         .query(&*unlogged::for_role(UNLOGGED, is_superuser), &[])
         .await
@@ -107,6 +110,25 @@ pub(super) async fn fill(
         facts.reaching_code = hazards::reaching_code(&facts.name, &rows);
     }
     neighbors::foreign_servers(&session).await
+}
+
+/// Returns a row for each table, or none if the database has any data.
+const EMPTY_TABLES: &str = "SELECT format('%s.%I (%s)', relnamespace::regnamespace, relname, \
+      (SELECT string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum) \
+       FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped)) COLLATE \"C\" \
+    FROM pg_class c WHERE oid >= 16384 AND relkind = 'r' AND relpersistence <> 't' \
+      AND NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relpersistence <> 't' \
+        AND CASE WHEN relkind IN ('r', 'm') THEN pg_relation_size(oid) > 0 END) \
+      AND NOT EXISTS (SELECT FROM pg_sequences WHERE last_value IS NOT NULL) \
+      AND NOT EXISTS (SELECT FROM pg_largeobject_metadata) \
+    ORDER BY 1";
+
+/// See [`DatabaseFacts::empty_tables`].
+pub async fn empty_tables(session: &Session) -> Result<Vec<String>> {
+    if session.is_remote() || session.uses_pglogical() {
+        return Ok(Vec::new());
+    }
+    names(session, EMPTY_TABLES).await
 }
 
 const ROW_SECURITY: &str = "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_catalog.pg_class \

@@ -18,6 +18,7 @@ use pgleap_system::error::values::statement;
 use pgleap_system::error::{Result, WithContext};
 use tokio_postgres::Row;
 
+pub use self::database::empty_tables;
 use self::writes::Counters;
 use crate::Server;
 use crate::neighbors;

@@ -75,6 +75,7 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
     let monitoring =
         "CREATE EXTENSION pg_stat_statements; CREATE VIEW slow AS SELECT query FROM pg_stat_statements";
     fleet.old.primary().execute("postgres", monitoring).await?;
+    fleet.old.primary().execute("template1", "CREATE TABLE heartbeat (id serial PRIMARY KEY)").await?;
     // Any role could then overload what the index's function calls.
     fleet.old.primary().execute("shop", "GRANT CREATE ON SCHEMA public TO PUBLIC").await?;
     let text = fleet.check(&["--quick"]).await?.1.text();
@@ -94,6 +95,10 @@ async fn keeps_extensions_privileges_and_oids() -> Result<()> {
         "SELECT id FROM depot WHERE earth_box(ll_to_earth(48, 2), 9) @> ll_to_earth(north, east)",
     ];
     require_same(&fleet, "shop", &queries).await?;
+    let template = [
+        "SELECT indexdef, (SELECT count(*) FROM pg_publication) FROM pg_indexes WHERE schemaname = 'public'",
+    ];
+    require_same(&fleet, "template1", &template).await?;
     let stale = "SELECT relname FROM pg_class WHERE age(relfrozenxid) < 0 \
         UNION SELECT collname FROM pg_collation WHERE collversion = '1' AND oid >= 16384 \
         UNION SELECT nspname FROM pg_namespace WHERE nspname = 'pgleap_restore'";

@@ -61,8 +61,8 @@ fn run(view: &View<'_>) -> Verdict {
                 "the database name contains a line break, which pg_upgrade does not support",
                 "Rename the database.",
             ));
-        } else if db.is_template && db.tables > 0 {
-            problems.push(Problem::note(
+        } else if db.is_template && db.tables > 0 && db.empty_tables.is_empty() {
+            problems.push(Problem::warning(
                 subject,
                 format!("the database is a template with {}, so it is replicated too", count(db.tables, "table", "tables")),
                 "CREATE DATABASE with this template fails until the operation ends. Use TEMPLATE template0, or run \"pgleap database suspend\" first.",
@@ -96,7 +96,7 @@ fn was_not_found(db: &DatabaseFacts) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::check::testing::{database, healthy};
-    use pgleap_proto::fleet::finding::Severity::{Error, Note};
+    use pgleap_proto::fleet::finding::Severity::{Error, Warning};
 
     #[test]
     fn unusual_names_are_accepted_except_line_breaks() {
@@ -137,7 +137,9 @@ mod tests {
     fn templates_with_tables_and_missing_ones() {
         let mut case = healthy();
         case.database("template1").tables = 3;
-        case.expect("databases", Note, "template with 3 tables");
+        case.expect("databases", Warning, "template with 3 tables");
+        case.database("template1").empty_tables = vec!["monitor.heartbeat (id text)".into()];
+        assert!(crate::check::replicated(case.server(0)).all(|db| db.name != "template1"));
 
         let mut case = healthy();
         case.server(0).databases.retain(|db| db.name != "template1");
