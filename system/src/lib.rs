@@ -16,5 +16,6 @@ pub mod peer_client;
 pub mod processes;
 pub mod program;
 pub mod report;
+pub mod sockets;
 pub mod text_file;
 pub mod wait;

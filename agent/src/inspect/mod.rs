@@ -117,11 +117,13 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
         Some(Kind::Hook(definition)) => Some(config.hook.iter().find(|hook| hook.name == definition.name)),
         _ => None,
     };
-    let (server_pids, unknown) = match pgleap_host::pooler::server_pids(config, pooler).await {
-        Ok(server_pids) => (server_pids, String::new()),
-        Err(_) if hook.is_some() => (Vec::new(), String::new()),
-        Err(error) => (Vec::new(), error.to_string()),
+    let mut facts = PoolerFacts { name: pooler.name.clone(), ..PoolerFacts::default() };
+    let listed = match pooler::server_connections(config, pooler) {
+        Some(connections) => connections.map(|all| facts.connections = all),
+        None if hook.is_some() => Ok(()),
+        None => pooler::server_pids(config, pooler).await.map(|all| facts.server_pids = all),
     };
+    facts.unknown = listed.err().map(|error| error.to_string()).unwrap_or_default();
     let sessions = SessionPools::of(request.refuse_session_pools, false);
     let (until, mut moves) = (tokio::time::Instant::now() + POOLER_TIMEOUT, Vec::new());
     for from in request.pooler_sources.iter().filter(|_| request.pooler_target.is_some()) {
@@ -138,8 +140,7 @@ async fn pooler_facts(config: &Arc<AgentConfig>, pooler: &Pooler, request: &Insp
         };
         moves.push(MoveFacts { source: from.name.clone(), refused, notes });
     }
-    let mut facts =
-        PoolerFacts { name: pooler.name.clone(), server_pids, unknown, moves, ..PoolerFacts::default() };
+    facts.moves = moves;
     facts.roles = hook.flatten().map(|hook| hook.roles.clone()).unwrap_or_default();
     // pgleap does not know the address that a hook connects to.
     if let Some((from, target)) = request.pooler_sources.first().zip(request.pooler_target.as_ref())

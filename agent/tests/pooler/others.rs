@@ -210,6 +210,28 @@ fn clients_of_pgdog_move_without_an_error() {
 }
 
 #[test]
+fn pgcats_sessions_are_known_by_their_sockets() {
+    in_world("others::pgcats_sessions_are_known_by_their_sockets", async |world| {
+        let process = Process::start(world, Kind::PgCat, "").await;
+        let (client, connection) = connect(process.port, "app").await.unwrap();
+        tokio::spawn(connection);
+        client.batch_execute("BEGIN").await.unwrap();
+        let rows = client
+            .simple_query("SELECT host(inet_client_addr()) || ':' || inet_client_port()")
+            .await
+            .unwrap();
+        let session = rows.iter().find_map(|message| match message {
+            tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        });
+        let session = session.unwrap();
+        let request = InspectRequest { poolers: vec![process.pooler()], ..InspectRequest::default() };
+        let facts = world.inspect(request).await.poolers.remove(0);
+        assert!(facts.unknown.is_empty() && facts.connections.contains(&session), "{session}: {facts:?}");
+    });
+}
+
+#[test]
 fn a_new_client_is_tried_through_each() {
     in_world("others::a_new_client_is_tried_through_each", async |world| {
         let processes =

@@ -73,13 +73,15 @@ impl fmt::Display for Group {
     }
 }
 
+/// The client's end of the connection. `None` on the Unix socket.
+fn origin(session: &SessionFacts) -> Option<SocketAddr> {
+    let address: IpAddr = session.client_addr.split('/').next()?.parse().ok()?;
+    Some(SocketAddr::new(address.to_canonical(), session.client_port.try_into().unwrap_or(0)))
+}
+
 /// Whether the agent on the session's host moves it: as HAProxy's, or as that of an exporter.
 fn is_followed(session: &SessionFacts, proxy: &ProxyFacts) -> bool {
-    let Some(address) = session.client_addr.split('/').next().and_then(|text| text.parse::<IpAddr>().ok())
-    else {
-        return proxy.monitor_roles.contains(&session.user);
-    };
-    let own = SocketAddr::new(address.to_canonical(), session.client_port.try_into().unwrap_or(0));
+    let Some(own) = origin(session) else { return proxy.monitor_roles.contains(&session.user) };
     proxy.addresses.contains(&own.ip().to_string())
         && (proxy.monitor_roles.contains(&session.user)
             || proxy.follows
@@ -97,8 +99,13 @@ pub fn direct_clients<'r>(
     if poolers.len() < declared || poolers.iter().any(|pooler| !pooler.unknown.is_empty()) {
         return None;
     }
-    let pooled: BTreeSet<i32> =
-        poolers.iter().flat_map(|pooler| pooler.server_pids.iter().copied()).collect();
+    let connections = BTreeSet::from_iter(poolers.iter().flat_map(|pooler| &pooler.connections));
+    let connected = server
+        .sessions
+        .iter()
+        .filter(|session| origin(session).is_some_and(|end| connections.contains(&end.to_string())));
+    let listed = poolers.iter().flat_map(|pooler| pooler.server_pids.iter().copied());
+    let pooled: BTreeSet<i32> = listed.chain(connected.map(|session| session.pid)).collect();
     let origins: BTreeSet<(&str, &str)> = server
         .sessions
         .iter()
@@ -173,6 +180,23 @@ mod tests {
     }
 
     #[test]
+    fn pooler_without_a_list_of_processes_hides_no_client() {
+        let session = |pid, user: &str| SessionFacts {
+            pid,
+            user: user.into(),
+            client_addr: "10.0.0.1".into(),
+            client_port: pid.try_into().unwrap(),
+            age_ms: 60_000,
+            ..SessionFacts::default()
+        };
+        let server =
+            ServerFacts { sessions: vec![session(7, "app"), session(8, "cron")], ..ServerFacts::default() };
+        let pooler = PoolerFacts { connections: vec!["10.0.0.1:7".into()], ..PoolerFacts::default() };
+        let found = direct_clients(&server, &[pooler], 1).unwrap();
+        assert_eq!(Vec::from_iter(found.keys().map(|group| group.user.as_str())), ["cron"]);
+    }
+
+    #[test]
     fn value_names_a_role_or_one_of_its_applications() {
         let group = |application: &str| {
             Group::of(&SessionFacts {
@@ -229,7 +253,7 @@ mod tests {
                 ("user \"bill\" from 10.0.0.9, in database \"\"".to_owned(), 2)
             ]
         );
-        let silent = PoolerFacts { unknown: "PgCat".into(), ..pooler.clone() };
+        let silent = PoolerFacts { unknown: "timeout".into(), ..pooler.clone() };
         assert_eq!(direct_clients(&server, &[silent], 1), None);
         assert_eq!(direct_clients(&server, &[], 1), None, "an unreachable pooler");
         assert_eq!(direct_clients(&server, &[], 0).map(|found| found.values().sum::<usize>()), Some(5));

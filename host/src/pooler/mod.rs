@@ -79,6 +79,14 @@ pub async fn server_pids(config: &Arc<AgentConfig>, pooler: &Pooler) -> Result<V
     )))
 }
 
+/// The ends of its connections to servers, for a pooler that does not report their processes.
+pub fn server_connections(config: &Arc<AgentConfig>, pooler: &Pooler) -> Option<Result<Vec<String>>> {
+    let Some(pooler::Kind::Pgcat(definition)) = &pooler.kind else { return None };
+    let driver =
+        pgcat::PgCatDriver::new(config.clone(), "", &pooler.name, definition.clone(), Default::default());
+    Some(driver.connections())
+}
+
 /// Identifies a pooler's process on this host. A hook belongs to one cluster, so it has no identity.
 fn process(kind: &pooler::Kind) -> Option<String> {
     match kind {

@@ -23,6 +23,7 @@ use pgleap_proto::agent::PoolerStatsReply;
 use pgleap_proto::traffic::PgCat;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError};
+use pgleap_system::sockets;
 use tokio::time::Instant;
 
 use self::config::{Config, at_gate};
@@ -72,6 +73,15 @@ impl PgCatDriver {
         let (operation, name, path) = (operation.to_owned(), name.to_owned(), definition.config);
         let own = OneFile { config, operation, name, path, excluded, format: FORMAT };
         PgCatDriver { own, control: None, armed: None, held: String::new() }
+    }
+
+    /// The ends on this host of its connections to the servers in its file.
+    pub fn connections(&self) -> Result<Vec<String>> {
+        let config = self.read(&self.own.load()?.text)?;
+        let ports =
+            Vec::from_iter(config.servers().into_iter().filter_map(|server| Some(server.port?.into_inner())));
+        let found = sockets::opened_by_listener(&sockets::tcp(), config.address().1, &ports);
+        Ok(found.iter().map(ToString::to_string).collect())
     }
 
     fn read(&self, text: &str) -> Result<Config> {
