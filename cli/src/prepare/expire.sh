@@ -1,6 +1,8 @@
 # Expires the backups from before an upgrade as if they were in one repository with those since. pgBackRest alone would
-# keep them for ever, because it counts each repository by itself. Its timer is removed once none is left.
+# keep them for ever, because it counts each repository separately. Its timer is removed once none is left.
+# The argument is the time of the finish. Until then both clusters were backed up, so only later backups replace an old one.
 set -eu
+finished=$1
 # shellcheck disable=SC2086
 if [ "$(grep -h retention-full $FILES)" != "$RETENTION" ]; then
     echo "The retention has changed. Adapt $0, or remove the old backups yourself." >&2
@@ -21,7 +23,7 @@ expire() {
             ;;
     esac
     newer=$($TOOL --repo="$1" --type=full --output=json info)
-    ends=$(echo "$newer" | grep -o '"stop":[0-9][0-9]*' | cut -d : -f 2 | sort -n)
+    ends=$(echo "$newer" | grep -o '"start":[0-9]*,"stop":[0-9][0-9]*' | awk -F '[:,]' -v since="$finished" '$2 >= since { print $4 }' | sort -n)
     if [ "$3" = count ]; then
         keep=$(($4 - $(echo "$ends" | wc -w)))
     elif [ -n "$ends" ] && [ "$(echo "$ends" | head -n 1)" -lt $(($(date +%s) - $4 * 86400)) ]; then

@@ -17,12 +17,12 @@
   vars:
     prepare_name: pgbackrest-expire-{{ prepare_names.cluster }}-{{ (prepare_status.stdout | from_json).operations[0].old_major | int }}
   block:
-    # The directory belongs to Patroni's user, so the script is read with that user's privileges.
-    - name: Install the script
+    # Patroni's user has written it, so it stays that user's file, and is read with that user's privileges.
+    - name: Keep the script
       ansible.builtin.shell:
         cmd: >-
-          runuser -u {{ prepare_expire.stat.pw_name | quote }} -- cat /etc/pgleap/new/expire >/usr/local/sbin/{{ prepare_name }}
-          && chmod 755 /usr/local/sbin/{{ prepare_name }}
+          install -d -m 700 -o {{ prepare_expire.stat.uid }} /var/lib/{{ prepare_name }}
+          && runuser -u {{ prepare_expire.stat.pw_name | quote }} -- install -m 700 /etc/pgleap/new/expire /var/lib/{{ prepare_name }}/
       changed_when: true
 
     - name: Write its units
