@@ -184,6 +184,9 @@ pub(super) fn findings(member: &Member, poolers: &[Pooler]) -> Vec<Finding> {
 /// must come after the change of `auth_file`; see [`Pooler::check_can_add`].
 pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
     let (poolers, (cluster, old)) = (poolers(member)?, input.cluster(member)?);
+    if input.is_preview() && poolers.iter().any(|pooler| !pooler.local_auth_users.is_empty()) {
+        return Ok(json!({"fleet": "", "findings": []}));
+    }
     // The pooler of a member that has left is meant to lead nowhere.
     let has_own = !cluster.is_borrowed(&old) && cluster.new.later.is_empty();
     let members = surroundings::members(&cluster)?;
@@ -227,10 +230,16 @@ pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
             error = reached.error;
         }
         let message = format!(
-            "\"status\" will not try port {port}, where role {} does not reach the cluster",
+            "\"status\" and \"finish\" will not log in at port {port}, where role {} does not reach the cluster",
             login.user
         );
-        notes.push(Finding { why: error, ..Topic::Clients.note(message, "") });
+        notes.push(Finding {
+            why: error,
+            ..Topic::Clients.note(
+                message,
+                "Admit it there. Otherwise they test the poolers' own logins, and HAProxy's servers.",
+            )
+        });
     }
     Ok(json!({"fleet": found, "findings": notes}))
 }

@@ -153,6 +153,7 @@ pub(super) async fn configure(member: &Member, input: &Input, dry_run: bool) -> 
         "settings": agent_settings(member, input, (&scope, successor.takeover.as_ref()), &installation)?,
         "psql": [&format!("{}/psql", old.bin_dir), "-X", "-h", &old.socket_dir, "-p", &port, "-U", &old.superuser, "-d", "template1"],
         "is_primary": is_primary,
+        "creates_archive": installation.backups.is_some(),
         "exporters": exporters,
         "files": effects.files,
         "findings": effects.findings,

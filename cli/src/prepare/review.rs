@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgleap_common::units::count;
+use pgleap_proto::Code;
 use pgleap_proto::fleet::finding::Severity;
 use pgleap_proto::fleet::{CheckEvent, Finding, PlanReply, check_event};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ struct Reviewed {
     host: String,
     findings: Vec<Finding>,
     changes: Vec<Change>,
+    /// The playbook creates the new cluster's archive there.
+    creates_archive: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -76,6 +79,9 @@ impl Review {
             }
         }
         all.retain(|finding| finding.severity() != Severity::Ok);
+        if self.members.iter().any(|member| member.creates_archive) {
+            all.retain(|finding| finding.code != Code::NewWalArchive.to_string());
+        }
         all.sort_by_key(|finding| -finding.severity);
         all
     }
@@ -123,7 +129,10 @@ impl Review {
                 .push(format!("To accept the warnings, add -e prepare_accept_warnings={}.", names.join(",")));
         }
         lines.push(match self.check.is_empty() {
-            false => format!("The plan with all findings is in {}.", self.file),
+            false => format!(
+                "The plan with all findings, and with the SQL that fixes tables, is in {}.",
+                self.file
+            ),
             true => {
                 "Run the playbook with --check to see these findings together with those of the later checks."
                     .to_owned()
@@ -152,6 +161,7 @@ impl Review {
             });
             text += &table(title, ["level", "check", "finding", "reason and fix"], rows);
         }
+        text += &statements(all);
         let mut hosts = BTreeMap::<&Change, Vec<&str>>::new();
         for member in &self.members {
             member.changes.iter().for_each(|change| hosts.entry(change).or_default().push(&member.host));
@@ -179,6 +189,20 @@ impl Review {
         });
         text + &table("Steps", ["phase", "host", "step", "its undo"], steps)
     }
+}
+
+/// What `pgleap check --fix-sql` prints, which needs an installation. Indented lines stay text in any renderer.
+fn statements(all: &[Finding]) -> String {
+    let of_database = |finding: &Finding| {
+        let lines = finding.items.iter().flat_map(|item| item.statement.split(['\n', '\r']));
+        let block =
+            String::from_iter(lines.filter(|line| !line.is_empty()).map(|line| format!("    {line}\n")));
+        let rewrites =
+            if finding.items.iter().any(|item| item.rewrites) { ", which rewrites tables" } else { "" };
+        let title = format!("SQL for {} in database {}{rewrites}", finding.check, escaped(&finding.database));
+        (!block.is_empty()).then(|| format!("\n## {title}\n\n{block}"))
+    };
+    all.iter().filter_map(of_database).collect()
 }
 
 fn label(finding: &Finding) -> &'static str {
@@ -248,7 +272,7 @@ mod tests {
 
     fn verdict(findings: &[Finding], accepted: &str) -> Verdict {
         let member =
-            |host: &str| Reviewed { host: host.into(), findings: findings.to_vec(), changes: Vec::new() };
+            |host: &str| Reviewed { host: host.into(), findings: findings.to_vec(), ..Reviewed::default() };
         Review {
             members: vec![member("a"), member("b")],
             accepted: vec![accepted.into()],

@@ -28,7 +28,7 @@ pub(super) struct Successor {
     pub yaml: String,
     pub takeover: Option<TakeoverConfig>,
     pub backup: PgBackRest,
-    /// What the installer has to be told after the finish.
+    /// The installer's variables that must change after the finish.
     pub variables: String,
 }
 

@@ -52,20 +52,12 @@
       vars:
         prepare_step: exporters
 
-- name: Try the addresses that clients use
-  ansible.builtin.import_tasks: step.yml
-  vars:
-    prepare_step: services
+- name: Find the addresses that can be tried
+  ansible.builtin.import_tasks: services.yml
 
-- name: Add them to the plan
+- name: Choose the directory of the certificates
   ansible.builtin.set_fact: # noqa: var-naming[no-role-prefix]
     certificates_dir: "{{ prepare_local }}"
-    prepare_plan:
-      fleet: "{{ prepare_plan.fleet ~ prepare_tried | map(attribute='fleet') | join }}"
-      nodes: "{{ prepare_plan.nodes }}"
-      findings: "{{ prepare_plan.findings + prepare_tried | map(attribute='findings') | flatten | unique }}"
-  vars:
-    prepare_tried: "{{ prepare_hosts | map('extract', hostvars, ['prepare_result', 'stdout']) | map('from_json') | list }}"
 
 - name: Write the units and jobs
   ansible.builtin.copy:

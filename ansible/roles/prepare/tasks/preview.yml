@@ -56,6 +56,9 @@
     - name: Discover the cluster
       ansible.builtin.import_tasks: discover.yml
 
+    - name: Find the addresses that can be tried
+      ansible.builtin.import_tasks: services.yml
+
     - name: Create a temporary directory on the control host
       ansible.builtin.tempfile:
         state: directory
