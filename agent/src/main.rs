@@ -99,6 +99,13 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
+    /// Move HAProxy's servers while the agent is down. Started only by systemd.
+    #[command(hide = true)]
+    Follow {
+        /// Configuration file.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
     /// Act as the remote shell for rsync during a relink. Started only by rsync.
     #[command(hide = true)]
     Rsh(pgleap_agent::relink::RshArguments),
@@ -178,6 +185,7 @@ fn main() -> ExitCode {
         }
         Command::StandIn { config } => exit_code(stand_in(&config), Code::CommandFailed),
         Command::Relay { config } => exit_code(relay(&config), Code::CommandFailed),
+        Command::Follow { config } => exit_code(follow(&config), Code::CommandFailed),
         // Both run without a runtime, because they must stay single-threaded.
         Command::ExecJob { directory, parent: None } => pgleap_system::jobs::supervise(directory),
         Command::ExecJob { directory, parent: Some(pid) } => {
@@ -223,6 +231,14 @@ fn stand_in(config: &std::path::Path) -> anyhow::Result<()> {
 fn relay(config: &std::path::Path) -> anyhow::Result<()> {
     let listener = io::stdin().as_fd().try_clone_to_owned()?.into();
     Ok(pgleap_host::installation::relay::serve(&listener, &AgentConfig::load(config)?.installation)?)
+}
+
+fn follow(config: &std::path::Path) -> anyhow::Result<()> {
+    service::log(EnvFilter::new("info"));
+    service::no_core_dumps();
+    let config = Arc::new(AgentConfig::load(config)?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(pgleap_host::installation::stand_in::run(config))
 }
 
 fn run(config: &std::path::Path, format: LogFormat, filter: &str) -> anyhow::Result<()> {

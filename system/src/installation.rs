@@ -25,7 +25,7 @@ pub struct Installation {
     pub archives: bool,
     /// pgBackRest.
     pub backups: Option<Backups>,
-    /// What the installer has to be told after the finish.
+    /// The installer's variables that must change after the finish.
     pub variables: String,
     /// Set for `--check`, in which the replication role has not got its privileges.
     pub preview: Option<Preview>,

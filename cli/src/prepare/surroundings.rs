@@ -164,12 +164,12 @@ pub(super) fn haproxy(
         }));
     }
     let api = runtime.as_ref().filter(|_| !backends.is_empty())?;
+    let user = word(&member.service.user).ok()?;
     let description = "[Unit]\nDescription=Lets pgleap's agent move HAProxy's servers between two ports\n";
     effects.unit(
         "pgleap-haproxy.socket",
         format!(
-            "{description}[Socket]\nListenStream={RELAY}\nSocketUser={}\nSocketMode=0600\nRemoveOnStop=yes\n[Install]\nWantedBy=sockets.target\n",
-            word(&member.service.user).ok()?
+            "{description}[Socket]\nListenStream={RELAY}\nSocketUser={user}\nSocketMode=0600\nRemoveOnStop=yes\n[Install]\nWantedBy=sockets.target\n"
         ),
         "Takes the agent's commands for HAProxy",
     );
@@ -181,6 +181,15 @@ pub(super) fn haproxy(
              ProtectSystem=strict\nProtectHome=yes\nRestrictAddressFamilies=AF_UNIX\n"
         ),
         "Runs as root, and passes on only the commands that move this cluster's servers between their old and new ports",
+    );
+    effects.unit(
+        "pgleap-haproxy-stand-in.service",
+        format!(
+            "[Unit]\nDescription=Moves HAProxy's servers while pgleap's agent is down\nStartLimitIntervalSec=0\n[Service]\nUser={user}\n\
+             ExecStart=/usr/bin/pgleap-agent follow --config /etc/pgleap/agent.toml\nRestart=always\nRestartSec=1s\n\
+             NoNewPrivileges=yes\nProtectSystem=strict\nProtectHome=yes\n[Install]\nWantedBy=multi-user.target\n"
+        ),
+        "Keeps HAProxy's services at the cluster that accepts writes while the agent is down",
     );
     Some(Haproxy {
         socket: api.socket.clone().into(),

@@ -96,7 +96,7 @@ impl Api {
                 Ok(None) => format!("could not be tried on host {}: the agent returned no result", at.host),
                 Err(error) => {
                     let message = format!("a new connection to {address} port {port} could not be tried on host {}: {error}", at.host);
-                    return Some(problem(message, "Check pgleap-agent there. HAProxy's direct services follow the writes only while it runs.".to_owned()));
+                    return Some(problem(message, "Check pgleap-agent there.".to_owned()));
                 }
             };
             let hint = "Check the load balancer, its health checks and the poolers behind it. After a switchover, you can roll back.";

@@ -60,8 +60,7 @@ impl Task for Follower {
         let (members, file) = (&self.config.installation.members, &self.exporters.ports);
         let own = members.iter().find(|member| member.host == self.config.host);
         let Some((member, seen)) = own.zip((self.latest)()) else { return Ok(()) };
-        let wanted =
-            Ports::of(&Situation { writer: super::writer(&self.config)?, members, seen: &seen }, member);
+        let wanted = Ports::of(&Situation::new(super::writer(&self.config)?, members, &seen), member);
         let before = Ports::read(file);
         if before != Some(wanted) {
             self.needs_restart |= before.map_or(member.old.port, |ports| ports.writer) != wanted.writer;

@@ -13,6 +13,7 @@ use pgleap_system::addresses::own_addresses;
 use pgleap_system::config::AgentConfig;
 use pgleap_system::error::{Code, Result, StepError};
 use pgleap_system::installation::{Backend, Haproxy, Installation, Member, Server, Serves};
+use pgleap_system::sockets;
 use tokio::time::Instant;
 
 use super::Latest;
@@ -119,9 +120,10 @@ impl Task for Follower {
             self.idle_since = idle_since;
             return Ok(());
         };
-        let (routes, situation) = (routes(&self.haproxy).await?, Situation { writer, members, seen: &seen });
-        let (mut commands, mut result) = (Vec::new(), Ok(()));
+        let (routes, situation) = (routes(&self.haproxy).await?, Situation::new(writer, members, &seen));
+        let (mut lines, mut result) = (Vec::new(), Ok(()));
         for backend in &self.haproxy.backends {
+            let mut commands = Vec::new();
             let found = Vec::from_iter(with_members(backend, members).filter_map(|(server, member)| {
                 let route = route_of(&routes, backend, server).map_err(|error| result = Err(error)).ok()?;
                 Some((server, member, route))
@@ -130,7 +132,7 @@ impl Task for Follower {
                 .iter()
                 .any(|(_, member, route)| route.passes && route.check_port == member.old.rest_port);
             for (server, member, route) in found {
-                let leads = seen.get(&member.host).is_some_and(|host| host.leads(writer));
+                let leads = seen.get(&member.host).is_some_and(|host| host.leads(situation.writer));
                 let is_for_writers = backend.is_direct && backend.serves == Serves::Primary;
                 let wanted = situation.ports(backend, member, is_stranded);
                 let changes = changes(route, wanted, is_for_writers.then_some(leads), is_settling);
@@ -139,15 +141,18 @@ impl Task for Follower {
                 }
                 commands.extend(changes.into_iter().map(|change| change.command(backend, server)));
             }
+            // One line, so that no client connects between a change of port and the disconnection.
+            lines.extend((!commands.is_empty()).then(|| commands.join("; ")));
         }
-        if commands.is_empty() {
+        if lines.is_empty() {
             self.idle_since = (writer == Side::Old && !is_settling && result.is_ok()).then(Instant::now);
             return result;
         }
-        // One line, so that no client connects between a change of port and the disconnection.
-        let line = commands.join("; ");
-        let response = Runtime(&self.haproxy.relay).run(&line).await?;
-        tracing::info!(commands = line, response = response.trim(), "changed the servers of HAProxy");
+        let mut response = String::new();
+        for line in lines {
+            response = Runtime(&self.haproxy.relay).run(&line).await?;
+            tracing::info!(commands = line, response = response.trim(), "changed the servers of HAProxy");
+        }
         let after = self::routes(&self.haproxy).await?;
         let ports = |routes: &[Route]| {
             Vec::from_iter(routes.iter().map(|one| (one.address, one.check_port, one.is_up)))
@@ -207,48 +212,18 @@ pub async fn facts(installation: &Installation) -> Option<ProxyFacts> {
         && haproxy.backends.iter().any(|backend| backend.is_direct)
         && (installation.preview.is_some() || routes(haproxy).await.is_ok())
     {
-        let tables =
-            ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| std::fs::read_to_string(file).unwrap_or_default());
         let is_server = |to: &SocketAddr| {
             installation.members.iter().any(|one| [one.old.port, one.new.port].contains(&to.port()))
         };
-        let sockets = tables.iter().flat_map(|table| table.lines()).filter_map(connection);
-        let own = sockets.filter(|(_, to, owner)| owner == uid && is_server(to));
-        (facts.follows, facts.connections) = (true, own.map(|(from, ..)| from.to_string()).collect());
+        let own = sockets::tcp().into_iter().filter(|one| one.uid == *uid && is_server(&one.remote));
+        (facts.follows, facts.connections) = (true, own.map(|one| one.local.to_string()).collect());
     }
     Some(facts)
-}
-
-/// The ends and the owner in a line of `/proc/net/tcp`, which has addresses as 32-bit words in the host's byte order.
-fn connection(line: &str) -> Option<(SocketAddr, SocketAddr, u32)> {
-    let end = |text: &str| {
-        let (address, port) = text.split_once(':')?;
-        let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-        let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
-        let address = <[u8; 4]>::try_from(&*bytes)
-            .map(IpAddr::from)
-            .or(<[u8; 16]>::try_from(&*bytes).map(IpAddr::from));
-        Some(SocketAddr::new(address.ok()?.to_canonical(), u16::from_str_radix(port, 16).ok()?))
-    };
-    let [_, from, to, _, _, _, _, owner, ..] = Vec::from_iter(line.split_whitespace())[..] else {
-        return None;
-    };
-    Some((end(from)?, end(to)?, owner.parse().ok()?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn own_connection_is_listed_with_its_owner() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let expected =
-            (client.local_addr().unwrap(), client.peer_addr().unwrap(), nix::unistd::geteuid().as_raw());
-        let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-        assert!(table.lines().filter_map(connection).any(|found| found == expected));
-    }
 
     #[test]
     fn checks_are_overruled_only_around_a_change() {

@@ -9,7 +9,7 @@ use crate::patroni::takeover_files::replaced;
 /// Where operators and installers put links to a version's directories.
 const LINKS: [&str; 7] =
     ["/", "/opt", "/usr", "/usr/local", "/usr/local/bin", "/var/lib/postgresql", "/var/lib/pgsql"];
-/// Where the things are that start by themselves: the units that boot starts, and cron's jobs.
+/// The units that start at boot, and cron's jobs.
 const STARTERS: [&str; 2] = ["/etc/systemd/system/multi-user.target.wants", "/etc/cron.d"];
 
 /// The links and files that lead to one of these directories. pgleap's own units end with the cleanup.

@@ -6,6 +6,7 @@
 //! | `members.rs` | finds out where the members of both clusters listen, and which of them lead |
 //! | `services.rs`, `haproxy.rs` | decide and make the changes of HAProxy's servers |
 //! | `relay.rs` | passes only these changes to HAProxy's socket, which belongs to root |
+//! | `stand_in.rs` | changes HAProxy's servers while the agent is down |
 //! | `exporters.rs` | restarts the exporters with another port |
 //! | `leftovers.rs` | finds what still leads to the old cluster |
 
@@ -15,6 +16,7 @@ pub mod leftovers;
 mod members;
 pub mod relay;
 mod services;
+pub mod stand_in;
 
 use std::sync::{Arc, Mutex};
 
@@ -68,25 +70,33 @@ pub fn start(host: &Scope, observed: impl Fn() -> Option<Side> + Clone + Send + 
     if installation.preview.is_some() || installation.haproxy.is_none() && installation.exporters.is_none() {
         return;
     }
+    let presence = Arc::new(stand_in::announce(&host.config));
     host.repeat(&table::FOLLOW_WRITER, move |scope| {
+        let _held = &presence;
         std::future::ready(observed().map_or(Ok(()), |side| follow(&scope.config, side)))
     });
-    let seen = Arc::new(Mutex::new(None::<Seen>));
-    let shared = seen.clone();
-    host.spawn(&table::FOLLOW_MEMBERS, move |scope| Members::new(scope.config, shared.clone()));
-    let latest = move || lock(&seen).clone();
-    if let Some(haproxy) = installation.haproxy.clone() {
-        let latest = latest.clone();
-        host.spawn(&table::FOLLOW_HAPROXY, move |scope| {
-            haproxy::Follower::new(scope.config, haproxy.clone(), Box::new(latest.clone()))
-        });
-    }
+    let latest = follow_members(host);
     if let Some(own) = installation.exporters.clone() {
         host.spawn(&table::FOLLOW_EXPORTERS, move |scope| {
-            exporters::Follower::new(scope.config, own.clone(), Box::new(latest.clone()))
+            exporters::Follower::new(scope.config, own.clone(), latest.clone())
         });
     }
 }
 
+/// Observes the members, and has HAProxy follow them.
+fn follow_members(host: &Scope) -> Latest {
+    let seen = Arc::new(Mutex::new(None::<Seen>));
+    let shared = seen.clone();
+    host.spawn(&table::FOLLOW_MEMBERS, move |scope| Members::new(scope.config, shared.clone()));
+    let latest: Latest = Arc::new(move || lock(&seen).clone());
+    if let Some(haproxy) = host.config.installation.haproxy.clone() {
+        let latest = latest.clone();
+        host.spawn(&table::FOLLOW_HAPROXY, move |scope| {
+            haproxy::Follower::new(scope.config, haproxy.clone(), latest.clone())
+        });
+    }
+    latest
+}
+
 /// Returns the latest observation. `None`: there is none yet.
-type Latest = Box<dyn Fn() -> Option<Seen> + Send + Sync>;
+type Latest = Arc<dyn Fn() -> Option<Seen> + Send + Sync>;

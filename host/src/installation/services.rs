@@ -19,7 +19,13 @@ pub(super) struct Situation<'a> {
     pub seen: &'a Seen,
 }
 
-impl Situation<'_> {
+impl<'a> Situation<'a> {
+    /// The record is outdated on a host that has missed a switchover. Only a cluster that accepts writes takes the old ports.
+    pub fn new(recorded: Side, members: &'a [Member], seen: &'a Seen) -> Situation<'a> {
+        let is_finishing = seen.values().any(|host| host.occupant >= Occupant::NewPatroni);
+        Situation { writer: if is_finishing { Side::New } else { recorded }, members, seen }
+    }
+
     /// A host that is down during the finish returns with the old ports.
     fn occupant(&self, member: &Member) -> Occupant {
         let own = self.seen.get(&member.host).map(|host| host.occupant).unwrap_or_default();
@@ -76,7 +82,7 @@ pub(super) mod tests {
         let seen = [("a".into(), host(occupants[0], false)), ("b".into(), host(occupants[1], true))].into();
         let members = [member("a", true), member("b", is_b_seeded)];
         let backend = Backend { name: String::new(), is_direct: kind.0, serves: kind.1, servers: Vec::new() };
-        let found = Situation { writer, members: &members, seen: &seen }.ports(&backend, &members[0], true);
+        let found = Situation::new(writer, &members, &seen).ports(&backend, &members[0], true);
         (found.server.unwrap_or(0), found.check)
     }
 
@@ -94,6 +100,11 @@ pub(super) mod tests {
         ] {
             assert_eq!(ports(Side::New, direct, occupants, true), expected, "{occupants:?}");
         }
+    }
+
+    #[test]
+    fn host_that_has_missed_the_switchover_follows_in_the_finish() {
+        assert_eq!(ports(Side::Old, (true, Serves::Primary), [Old, NewPatroni], true), (5433, 8009));
     }
 
     #[test]

@@ -69,6 +69,11 @@
   register: prepare_confd
   changed_when: prepare_confd.stdout | length > 0
 
+- name: Have HAProxy follow while an agent is down
+  ansible.builtin.command: # noqa: command-instead-of-module
+    cmd: systemctl enable --quiet --now pgleap-haproxy-stand-in.service
+    removes: /etc/systemd/system/pgleap-haproxy-stand-in.service
+
 - name: Start the operation, or rehearse it
   ansible.builtin.command:
     argv: >-

@@ -23,6 +23,11 @@ impl Journey<'_> {
         self.command(prepare, 15).await?;
         self.exporters_watch([15, 18]).await?;
 
+        if fleet.stack == Stack::Pigsty {
+            step("new database");
+            self.template1_stays_usable().await?;
+        }
+
         step("switchover");
         self.without_failures(switchover, 18).await?;
         self.exporters_watch([18, 15]).await?;
@@ -30,6 +35,10 @@ impl Journey<'_> {
             step(verb);
             self.command(&format!("ssh db1 systemctl {verb} haproxy"), 18).await?;
         }
+        step("reload without the agent");
+        self.command("ssh db1 'systemctl stop pgleap-agent && systemctl restart haproxy'", 18).await?;
+        self.command("ssh db1 systemctl start pgleap-agent", 18).await?;
+        self.ready(0, "reverse").await?;
         step("failover of the new cluster");
         self.fail_over(NEW, 18).await?;
         self.ready(1, "reverse").await?;
@@ -62,6 +71,20 @@ impl Journey<'_> {
         println!("direct writers waited (when, how long): {:.1?}", record.stalls(PROBE_INTERVAL));
         ledger::verify(&record, |_| config.clone()).await?.require("the direct service")?;
         self.leftover_needs_attention().await
+    }
+
+    /// It has the installer's tables, but no data.
+    async fn template1_stays_usable(&self) -> Result<()> {
+        let fleet = self.fleet;
+        fleet.sql("db1", "template1", "ALTER TABLE monitor.heartbeat ADD lsn int")?;
+        let refused = fleet.run("pgleap switchover shop --dry-run").await;
+        ensure!(
+            refused.as_ref().is_err_and(|error| error.to_string().contains("\"template1\"")),
+            "{refused:?}"
+        );
+        fleet.sql("db1", "template1", "ALTER TABLE monitor.heartbeat DROP lsn")?;
+        fleet.sql("db1", "postgres", "CREATE DATABASE later")?;
+        self.ready(0, "switchover").await
     }
 
     /// It also has to find an error and a warning that different phases would report.
@@ -107,6 +130,7 @@ impl Journey<'_> {
             "on port 5436 | Follows",
             "pgleap-haproxy.socket",
             "pg_read_all_data",
+            "    ALTER TABLE public.keyless",
             "## Forecast",
             "## Rollback",
         ] {
@@ -208,19 +232,23 @@ impl Journey<'_> {
         Ok(())
     }
 
-    /// Each repository keeps two full backups. The new cluster has two in the shared one, and else one on the first host.
+    /// Each repository keeps two full backups. Those from before the finish replace no old one. The old backup is on the
+    /// first host, whose repository the leader shares, except in Pigsty's layout.
     pub(super) fn old_backups_expire(&self, leader: &str) -> Result<()> {
         let (first, job) = (self.fleet.hosts.machine("db1"), "pgbackrest-expire-shop-15");
-        let left = |old: &str| {
+        let is_shared = self.fleet.stack != Stack::Pigsty || leader == "db1";
+        let old =
+            if self.fleet.stack == Stack::Pigsty { "/data/backups/Shop-15/backup" } else { "/mnt/shared" };
+        let left = || {
             first.ssh(&format!(
-                "systemctl start {job}; ls -d {old}/backup/*/*F /etc/systemd/system/{job}.timer | wc -l"
+                "systemctl start {job} && ls -d {old}/backup/*/*F /etc/systemd/system/{job}.timer /var/lib/{job} | wc -l"
             ))
         };
-        if self.fleet.stack == Stack::Pigsty {
-            ensure!(left("/data/backups/Shop-15/backup")? == "2", "the old backup has expired too early");
-        } else {
-            ensure!(left("/mnt/shared")? == "0", "the old backup has not expired");
+        for backups in 0..2 {
+            ensure!(left()? == "3", "the old backup has expired after {backups} new ones");
+            self.fleet.back_up(leader)?;
         }
-        self.fleet.back_up(leader)
+        ensure!(left()? == if is_shared { "0" } else { "3" }, "the old backup after two new ones");
+        Ok(())
     }
 }
