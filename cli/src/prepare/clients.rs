@@ -187,8 +187,9 @@ pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
     if input.is_preview() && poolers.iter().any(|pooler| !pooler.local_auth_users.is_empty()) {
         return Ok(json!({"fleet": "", "findings": []}));
     }
-    // The pooler of a member that has left is meant to lead nowhere.
-    let has_own = !cluster.is_borrowed(&old) && cluster.new.later.is_empty();
+    // The pooler of a member that leaves, now or at the finish, is meant to lead nowhere.
+    let has_successor = cluster.new.nodes.iter().any(|node| node.host == old.host);
+    let has_own = has_successor && !cluster.is_borrowed(&old);
     let members = surroundings::members(&cluster)?;
     let backends = surroundings::haproxy(member, (&old.host, &members), &poolers, &mut Effects::default());
     let backends = backends.map(|haproxy| haproxy.backends).unwrap_or_default();
@@ -234,10 +235,10 @@ pub(super) async fn services(member: &Member, input: &Input) -> Result<Value> {
             login.user
         );
         notes.push(Finding {
-            why: error,
+            why: format!("{}.", error.trim_end_matches('.')),
             ..Topic::Clients.note(
                 message,
-                "Admit it there. Otherwise they test the poolers' own logins, and HAProxy's servers.",
+                "They still test HAProxy's servers, and the poolers' logins to the servers. For a login too, admit the role in PgBouncer's auth_file and rules.",
             )
         });
     }

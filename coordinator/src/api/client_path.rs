@@ -99,7 +99,7 @@ impl Api {
                     return Some(problem(message, "Check pgleap-agent there.".to_owned()));
                 }
             };
-            let hint = "Check the load balancer, its health checks and the poolers behind it. After a switchover, you can roll back.";
+            let hint = "Check the load balancer, its health checks and the poolers behind it. Between a switchover and the finish, you can roll back.";
             Some(problem(format!("a new connection to {address} port {port} {reason}"), hint.to_owned()))
         });
         join_all(calls).await.into_iter().flatten().collect()
