@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use pgleap_common::patroni::Status;
+use pgleap_common::patroni::{PATCH, Status};
 use pgleap_proto::side::Side;
 use pgleap_system::config::AgentConfig;
-use pgleap_system::error::Result;
+use pgleap_system::error::{Result, WithContext};
 use pgleap_system::installation::{Listener, Member};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -90,6 +90,22 @@ async fn observe(config: &AgentConfig, member: &Member, before: Occupant) -> Hos
         leads_old: false,
         leads_new: at_old.or(at_new).as_ref().is_some_and(leads),
     }
+}
+
+/// A synchronous standby restarts, with its clients waiting, only after the leader's next cycle has chosen another one. Its
+/// agent cannot wake the leader if the API has a password, but no TLS.
+pub(super) async fn wake_leader_during_restarts(config: Arc<AgentConfig>, seen: Option<Seen>) -> Result<()> {
+    let seen = seen.unwrap_or_default();
+    let is_due = seen.get(&config.host).is_some_and(|own| own.occupant == Occupant::New && own.leads_new)
+        && seen.values().any(|host| host.occupant == Occupant::NewPatroni);
+    let own = config.installation.members.iter().find(|member| member.host == config.host);
+    if let Some(own) = own.filter(|_| is_due) {
+        let rest = patroni::rest(&config, &own.old.patroni)?;
+        rest.change(PATCH, "/config", &patroni::no_change())
+            .await
+            .with_context(|| "could not wake Patroni")?;
+    }
+    Ok(())
 }
 
 /// The task.

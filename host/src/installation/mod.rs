@@ -67,7 +67,7 @@ pub fn follow(config: &AgentConfig, side: Side) -> Result<()> {
 /// Starts the tasks. `observed` returns the cluster whose primary is not fenced, if that is known.
 pub fn start(host: &Scope, observed: impl Fn() -> Option<Side> + Clone + Send + Sync + 'static) {
     let installation = &host.config.installation;
-    if installation.preview.is_some() || installation.haproxy.is_none() && installation.exporters.is_none() {
+    if installation.preview.is_some() || installation.members.is_empty() {
         return;
     }
     let presence = Arc::new(stand_in::announce(&host.config));
@@ -76,6 +76,10 @@ pub fn start(host: &Scope, observed: impl Fn() -> Option<Side> + Clone + Send + 
         std::future::ready(observed().map_or(Ok(()), |side| follow(&scope.config, side)))
     });
     let latest = follow_members(host);
+    let seen = latest.clone();
+    host.repeat(&table::FOLLOW_RESTARTS, move |scope| {
+        members::wake_leader_during_restarts(scope.config, seen())
+    });
     if let Some(own) = installation.exporters.clone() {
         host.spawn(&table::FOLLOW_EXPORTERS, move |scope| {
             exporters::Follower::new(scope.config, own.clone(), latest.clone())

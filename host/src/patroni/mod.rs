@@ -146,7 +146,7 @@ pub async fn member_name(rest: &Rest, status: &Status, cluster: &Cluster) -> Str
 const DEFAULT_LOOP_WAIT_SECONDS: u64 = 10;
 
 /// A patch that only starts a cycle of the HA loop.
-fn no_change() -> Value {
+pub(crate) fn no_change() -> Value {
     json!({"pgleap_none": null})
 }
 

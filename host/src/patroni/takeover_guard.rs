@@ -249,7 +249,8 @@ impl PinGuard {
             return if is_pinned {
                 pin::apply(node, None).await
             } else {
-                self.upstream.keep(node, dynamic).await
+                self.upstream.keep(node, dynamic).await?;
+                hasten_reconnection(member, dynamic).await
             };
         }
         if !is_pinned && dynamic[pin::KEY].is_null() {
@@ -293,6 +294,20 @@ impl PinGuard {
         }
         Ok(())
     }
+}
+
+/// After the pause, the leader restarts on another port, and its commits wait for a standby. That would find the port only in
+/// Patroni's next cycle, and try it only after `wal_retrieve_retry_interval`, which a reload cuts short.
+async fn hasten_reconnection(member: &Daemon<'_>, dynamic: &Value) -> Result<()> {
+    if dynamic["pause"] == true {
+        return Ok(());
+    }
+    let sql = "SELECT pg_reload_conf() WHERE NOT EXISTS (SELECT FROM pg_stat_wal_receiver)";
+    let reloads = sql::connect_any(member.node).await?.execute(sql, &[]).await;
+    if reloads.with_context(|| "could not reload the standby's configuration")? > 0 {
+        member.wake().await?;
+    }
+    Ok(())
 }
 
 async fn report_missing_standby(scope: Scope) -> Result<()> {

@@ -65,6 +65,7 @@ pub const RESTART_PAUSES: Spec = every("restart-pauses", 500, ANY);
 pub const START_SERVERS: Spec = Spec { is_long: true, ..every("start-servers", 5_000, ANY) };
 pub const FOLLOW_WRITER: Spec = every("follow-writer", 100, ANY);
 pub const FOLLOW_MEMBERS: Spec = every("follow-members", 1000, ANY);
+pub const FOLLOW_RESTARTS: Spec = every("follow-restarts", 500, ANY);
 pub const FOLLOW_HAPROXY: Spec = every("follow-haproxy", 250, ANY);
 pub const FOLLOW_EXPORTERS: Spec = every("follow-exporters", 500, ANY);
 

@@ -109,7 +109,12 @@ impl TakePortStep {
             takeover_pin::before_restart(node).await?;
             poolers.pause(&moved).await;
             // A synchronous standby first waits for the leader to choose another.
-            let (restarted, ()) = tokio::join!(daemon.restart(), wake(cx, &daemon));
+            let release = async {
+                if standby::is_configured(data_dir) {
+                    wake(cx, &daemon).await;
+                }
+            };
+            let (restarted, ()) = tokio::join!(daemon.restart(), release);
             if restarted? {
                 return Ok(());
             }
