@@ -16,7 +16,7 @@ expire() {
     old="env PGBACKREST_REPO$1_PATH=$2 PGBACKREST_LOCK_PATH=/tmp/old-repository $TOOL --log-level-file=off"
     contents=$($old --repo="$1" --output=json info)
     case $contents in
-        *'"code":1,'*) return ;;
+        *'"code":1,'* | *'"code":2,'*) return ;; # no stanza, or no backup
         *"\"version\":\"$NEW_MAJOR\""*)
             echo "$2 has the new cluster too, so pgBackRest expires it." >&2
             return

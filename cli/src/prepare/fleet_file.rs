@@ -294,7 +294,7 @@ pub(super) fn plan(input: &Input, now: Timestamp) -> Result<Value> {
         cluster["traffic"] = json!({"session_pools": "reconnect"});
         findings.push(
             Topic::Clients.note(
-                "PgBouncer pools sessions: each switchover and \"finish\" disconnects their clients",
+                "PgBouncer pools sessions: each switchover and \"finish\" disconnects the clients that are in session mode",
                 "",
             ),
         );

@@ -70,6 +70,9 @@ impl Review {
             if finding.stops_later && finding.severity() == Severity::Warning {
                 finding.set_severity(Severity::Error);
             }
+            // That command needs an installation.
+            let command = format!("\"pgleap check {} --fix-sql\" prints", self.cluster);
+            finding.cure = finding.cure.replace(&command, &format!("{} has", self.file));
             match all
                 .iter_mut()
                 .find(|known| (&known.check, &known.message) == (&finding.check, &finding.message))
@@ -129,10 +132,7 @@ impl Review {
                 .push(format!("To accept the warnings, add -e prepare_accept_warnings={}.", names.join(",")));
         }
         lines.push(match self.check.is_empty() {
-            false => format!(
-                "The plan with all findings, and with the SQL that fixes tables, is in {}.",
-                self.file
-            ),
+            false => format!("The plan with all findings is in {}.", self.file),
             true => {
                 "Run the playbook with --check to see these findings together with those of the later checks."
                     .to_owned()

@@ -53,13 +53,19 @@ pub(super) fn blockers(
     });
     let created =
         check::replicated(source).chain(closed).chain(altered).filter(|database| !is_replicated(database));
-    let created = created.map(|database| format!("database \"{}\"", database.name)).collect();
+    let (template, created): (Vec<_>, Vec<_>) = created.partition(|database| database.name == "template1");
+    let names =
+        |all: Vec<&DatabaseFacts>| all.iter().map(|one| format!("database \"{}\"", one.name)).collect();
+    let message = "template1 has got data or other tables, and is not replicated";
+    let template = to_blocker(message, Some(NEW_DATABASES), names(template), &|error| {
+        error.with_hint("Undo the change, with TRUNCATE for new rows, and make it again after the finish.")
+    });
     let message = "some databases are not replicated";
-    let created = to_blocker(message, Some(NEW_DATABASES), created, &|error| {
+    let created = to_blocker(message, Some(NEW_DATABASES), names(created), &|error| {
         error.with_detail("Their data will be missing on the other cluster.").with_hint(if uses_pglogical {
             "Drop them, or move them yourself with pg_dump."
         } else {
-            "Run \"pgleap database replicate\" for each. It has to allow connections."
+            "Wait for those that \"pgleap status\" shows as being copied. Run \"pgleap database replicate\" for each other one, which has to allow connections."
         })
     });
 
@@ -135,7 +141,7 @@ pub(super) fn blockers(
     let large = large.filter(|_| !both(|database| database.copies_large_objects));
     let copies_unlogged = replicates_ddl && both(|database| database.copies_unlogged_tables);
     let unlogged = unlogged.filter(|_| !copies_unlogged && !unlogged_are_empty(source, target));
-    [prepared, created, large, unlogged, views.filter(|_| !replicates_ddl), down, incoming]
+    [prepared, created, template, large, unlogged, views.filter(|_| !replicates_ddl), down, incoming]
         .into_iter()
         .flatten()
         .collect()

@@ -251,12 +251,17 @@ fn uncompared(operation: &Operation, topology: &TrafficTopology, publisher: &Ser
                 .notes
                 .push(format!("database \"{name}\" was not compared, because it is not replicated now"));
         } else {
+            let fix = if name == "template1" {
+                "empty its tables with TRUNCATE"
+            } else {
+                "see \"pgleap database replicate\""
+            };
             output.tables += 1;
             output.differing.push(TableDifference {
                 database: name.clone(),
                 table: "the whole database".to_owned(),
                 rows: 0,
-                examples: vec!["it is not replicated; see \"pgleap database replicate\"".to_owned()],
+                examples: vec![format!("it is not replicated; {fix}")],
             });
         }
     }

@@ -79,7 +79,7 @@ impl Journey<'_> {
         fleet.sql("db1", "template1", "ALTER TABLE monitor.heartbeat ADD lsn int")?;
         let refused = fleet.run("pgleap switchover shop --dry-run").await;
         ensure!(
-            refused.as_ref().is_err_and(|error| error.to_string().contains("\"template1\"")),
+            refused.as_ref().is_err_and(|error| error.to_string().contains("template1 has got")),
             "{refused:?}"
         );
         fleet.sql("db1", "template1", "ALTER TABLE monitor.heartbeat DROP lsn")?;
@@ -244,6 +244,14 @@ impl Journey<'_> {
                 "systemctl start {job} && ls -d {old}/backup/*/*F /etc/systemd/system/{job}.timer /var/lib/{job} | wc -l"
             ))
         };
+        let empty = format!("systemctl start {job} && ! test -e /var/lib/{job}");
+        if self.fleet.stack == Stack::Pigsty {
+            self.fleet
+                .hosts
+                .machine("db3")
+                .ssh(&empty)
+                .context("the timer of a repository without backups")?;
+        }
         for backups in 0..2 {
             ensure!(left()? == "3", "the old backup has expired after {backups} new ones");
             self.fleet.back_up(leader)?;
