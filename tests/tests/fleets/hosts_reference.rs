@@ -431,11 +431,12 @@ impl Journey<'_> {
         }
         ledger::verify(&record, |_| fleet.config(false)).await?.require("the new cluster")?;
 
-        // Except after a window, the backup is from before the first switchover.
+        // Except after a window, the backup is from before the first switchover. A restore empties the spool
+        // directory, to which the leader is writing.
         let host = fleet.hosts.machine(&leader);
         host.ssh(&format!(
             "cd /; runuser -u postgres -- sh -ec 'pgbackrest --stanza={scope} check; mkdir -m 700 /tmp/r; cd /tmp/r; \
-             pgbackrest --stanza={scope} --pg1-path=/tmp/r restore; echo local all all trust >pg_hba.conf; echo hot_standby=off >postgresql.conf; \
+             PGBACKREST_SPOOL_PATH=/tmp/spool pgbackrest --stanza={scope} --pg1-path=/tmp/r restore; echo local all all trust >pg_hba.conf; echo hot_standby=off >postgresql.conf; \
              /usr/lib/postgresql/18/bin/pg_ctl -D . -l /var/log/postgresql/restore.log -o \"-p 7000\" start'",
         ))?;
         let query = format!("/usr/lib/postgresql/15/bin/psql -p 7000 -U postgres -XAt shop -c '{summary}'");
